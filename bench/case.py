@@ -93,7 +93,8 @@ class Table:
 def empty_table(piece: Piece, began: str, commit: str) -> Table:
     """Return the table of a piece before its first run."""
     results = [Result(case.name) for case in piece.cases]
-    columns, machine = list(piece.columns), this_machine()
+    columns = list(piece.columns)
+    machine = this_machine()
     return Table(piece.name, piece.title, columns, piece.baseline, machine, began, results, commit)
 
 

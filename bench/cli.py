@@ -190,7 +190,8 @@ def _peers_command() -> click.Command:
             click.echo(f"skipped: {reason}", err=True)
         return pieces
 
-    works, peers = click.Choice(list(suite.WORKS)), click.Choice(list(suite.CONTESTANTS))
+    works = click.Choice(list(suite.WORKS))
+    peers = click.Choice(list(suite.CONTESTANTS))
     several: list[click.Parameter] = [
         click.Option(
             ["--work", "works"],

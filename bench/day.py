@@ -171,7 +171,8 @@ async def publish(
 
 async def receive(queue: Queue, events: int, until_ms: int, bound: Bound | None = None) -> Receipts:
     """Record deliveries until all `events` have arrived, or until `until_ms`."""
-    receipts, seen = Receipts(), set[int]()
+    receipts = Receipts()
+    seen = set[int]()
 
     def received(payload: bytes) -> None:
         receipts.received_ns.append(time.time_ns())
@@ -202,7 +203,8 @@ class _ChronosQueue:
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Callable[[Item], Awaitable[None]]]:
         async def store(one: Item) -> None:
-            topic, name = random.choice(self.topics), f"{one.number:016x}"
+            topic = random.choice(self.topics)
+            name = f"{one.number:016x}"
             await db.publish(topic, one.payload, message_id=name, at=one.due_ms)
 
         async with connect(self.servers) as db:

@@ -60,7 +60,8 @@ def replaced(document: str, section: str, text: str) -> str:
     Raises:
         BenchError: a marker is missing.
     """
-    begin, end = f"<!-- measured: {section} -->", f"<!-- end: {section} -->"
+    begin = f"<!-- measured: {section} -->"
+    end = f"<!-- end: {section} -->"
     before, found_begin, rest = document.partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:

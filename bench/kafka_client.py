@@ -48,7 +48,9 @@ async def publish(address: str, load: Load) -> Counted:
 async def drain(address: str, topic: str, count: int) -> Counted:
     """Read the values of `count` fired events."""
     with closing(_consumer(address, topic)) as consumer:
-        watch, seen, until_ms = Stopwatch(), 0, now_ms() + 60_000
+        watch = Stopwatch()
+        seen = 0
+        until_ms = now_ms() + 60_000
         while seen < count and now_ms() < until_ms:
             seen += sum(bool(one.value()) for one in consumer.consume(BATCH_EVENTS, 0.05))
         return watch.counted(seen)

@@ -94,7 +94,9 @@ class Load:
 
     def dues(self, numbers: range) -> list[int] | list[None]:
         """Return the due times of the events with these numbers."""
-        due_ms, span_ms, windows = self.due_ms, self.span_ms, self.windows
+        due_ms = self.due_ms
+        span_ms = self.span_ms
+        windows = self.windows
         if due_ms is None:
             return [None] * len(numbers)
         # random.random() is several times cheaper than randrange().

@@ -44,7 +44,8 @@ def measure(pieces: Sequence[Piece], section: str, options: Options) -> int:
     # Tables are wider than the 80 columns that rich assumes where there is no terminal.
     console = Console(width=None if sys.stdout.isatty() else 200, highlight=False)
     print_machine(console)
-    began, commit = time.strftime("%Y-%m-%d %H:%M", time.gmtime()), this_commit()
+    began = time.strftime("%Y-%m-%d %H:%M", time.gmtime())
+    commit = this_commit()
     tables = [empty_table(piece, began, commit) for piece in pieces]
     started_s = time.monotonic()
 

@@ -131,7 +131,8 @@ async def publish_singles(address: str, topic: str, callers: int, pace: Pace) ->
         numbers = count(time.time_ns())
 
         async def publish_one() -> None:
-            number, at = next(numbers), pace.start_ms + int((1 + random.random()) * HOUR_MS)
+            number = next(numbers)
+            at = pace.start_ms + int((1 + random.random()) * HOUR_MS)
             await db.publish(topic, payload(number), message_id=message_id(number), at=at)
 
         await paced(publish_one, pace.turns_ns(), callers, singles)

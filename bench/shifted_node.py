@@ -11,6 +11,7 @@ import sys
 import time
 
 if __name__ == "__main__":
-    shift_ns, real_time_ns = int(sys.argv.pop(1)) * 1_000_000, time.time_ns
+    shift_ns = int(sys.argv.pop(1)) * 1_000_000
+    real_time_ns = time.time_ns
     time.time_ns = lambda: real_time_ns() + shift_ns
     runpy.run_module("chronosdb.node", run_name="__main__")

@@ -16,7 +16,8 @@ class Usage:
 
     def figures(self, events: int) -> dict[str, float]:
         """Return the cost so far of sending `events` events to a client."""
-        io, sent_bytes = self._node.io_counters(), events * EVENT_BYTES
+        io = self._node.io_counters()
+        sent_bytes = events * EVENT_BYTES
         return {
             "node CPU µs/event": (self._node.cpu_s() - self._cpu_s) / events * 1e6,
             "read B/B": (io["rchar"] - self._io["rchar"]) / sent_bytes,

@@ -63,14 +63,17 @@ def _clusters(budget: Budget) -> list[str]:
     first = budget.seed * 10_000
     return [
         "tests.simulate",
-        *("--nodes", "3", "--trouble", "4"),
+        *("--nodes", "3"),
+        *("--trouble", "4"),
         *("--seeds", f"{first}..{first + seeds - 1}"),
-        *("-j", str(budget.jobs), "--check-replay", "5%"),
+        *("-j", str(budget.jobs)),
+        *("--check-replay", "5%"),
     ]
 
 
 def _crash_states(budget: Budget) -> list[str]:
-    states, first = budget.amount(13_000), budget.seed * 10_000
+    states = budget.amount(13_000)
+    first = budget.seed * 10_000
     return ["tests.crash", "--states", str(states), "--seed", str(first), "-j", str(budget.jobs)]
 
 

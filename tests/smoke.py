@@ -27,12 +27,14 @@ async def check_delivery(address, payload):
         await db.publish("now", payload, after=0.05, meta={"k": "v"})
         async with db.consume("now", group="g") as events:
             event = await anext(aiter(events))
-            assert (event.payload, event.meta) == (payload, {"k": "v"})
+            assert event.payload == payload
+            assert event.meta == {"k": "v"}
             await event.ack()
 
 
 def check_pending(address, run):
-    stored, total = run * EVENTS_PER_RUN, (run + 1) * EVENTS_PER_RUN
+    stored = run * EVENTS_PER_RUN
+    total = (run + 1) * EVENTS_PER_RUN
     events = [
         Event(payload=b"%d" % n, message_id=str(n), schedule_ts=YEAR_2100_MS + n)
         for n in range(total)

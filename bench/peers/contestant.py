@@ -107,7 +107,8 @@ class _OurNode:
         return self._lab.start(receiving.receive, address, "bench", count, until_ms)
 
     def drain(self, load: Load) -> Spent:
-        address, topic = self.process.address, load.topic
+        address = self.process.address
+        topic = load.topic
         self._lab.run(until_state, address, topic, load.edge_ids(), "fired")
         return self._lab.run(receiving.drain, address, topic, load.count)
 

@@ -15,7 +15,8 @@ from chronosdb.wire.single import encode_single
 
 def lane(port: int, topic: str) -> Lane:
     """Open a connection that publishes to partition 0 of `topic`."""
-    wire, session = dial(port), Session(Role.CLIENT)
+    wire = dial(port)
+    session = Session(Role.CLIENT)
 
     def encode(one: Item) -> bytes:
         batch = encode_single(Row(b"%016x" % one.number, one.due_ms, b"", b"", one.payload))

@@ -40,7 +40,9 @@ FAST_FROM: Final = 100
 WAIT_S: Final = 0.5
 
 #: Operation codes of the batch protocol.
-_FIRST, _NEXT, _LAST = 0, 1, 2
+_FIRST = 0
+_NEXT = 1
+_LAST = 2
 
 
 class Nats(Peer):
@@ -160,7 +162,8 @@ def _second(at_s: int) -> str:
 
 def message(one: Item, reply: bytes) -> bytes:
     """Encode a publish, with the event number as id and a schedule if it has a due time."""
-    subject, schedule = b"out", ""
+    subject = b"out"
+    schedule = ""
     if one.due_ms:
         subject = b"at.%d" % one.number
         at = f"{_second(one.due_ms // 1000)}.{one.due_ms % 1000:03d}Z"

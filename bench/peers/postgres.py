@@ -67,7 +67,8 @@ class Postgres(Peer):
 
     def prepare(self, home: Path) -> None:
         """Create the data directory as the server's user."""
-        data, owner = home / "data", self.owner()
+        data = home / "data"
+        owner = self.owner()
         data.mkdir(mode=0o700)
         ownership: dict[str, Any] = {}
         if owner is not None:
@@ -112,7 +113,8 @@ class Postgres(Peer):
 
     def publish(self, batches: Iterable[list[Item]], batch: int, in_flight: int) -> None:
         """Store each batch with one COPY transaction, or single events with INSERT."""
-        source, lock = iter(batches), Lock()
+        source = iter(batches)
+        lock = Lock()
 
         def write() -> None:
             with self._link() as link:

@@ -79,7 +79,8 @@ def serving(lab: Lab, nodes: int) -> Iterator[tuple[PostgresQueue, Callable[[], 
     With standbys, one of them must have synced a commit before it is confirmed.
     """
     first, *others = free_ports(nodes)
-    primary, servers = Postgres(first), []
+    primary = Postgres(first)
+    servers = []
     with ExitStack() as stack:
         for peer in (primary, *(Standby(port, first) for port in others)):
             home = stack.enter_context(lab.home())

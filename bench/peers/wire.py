@@ -54,7 +54,8 @@ def pipeline(
 
 def _send(wire: socket.socket, data: bytes, count: Count) -> int:
     """Send all of `data` and return the number of acks received meanwhile."""
-    acked, rest = 0, memoryview(data)
+    acked = 0
+    rest = memoryview(data)
     while rest:
         readable, writable, _ = select.select([wire], [wire], [], TIMEOUT_S)
         if readable:

@@ -127,7 +127,8 @@ def burst(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 
 def scattered(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     """Build the drain of events whose due order is unrelated to their publish order."""
-    events, span_ms = int(scale * BEYOND_CACHE), int(scale * SCATTERED_MS)
+    events = int(scale * BEYOND_CACHE)
+    span_ms = int(scale * SCATTERED_MS)
     title = (
         f"scattered drain: {events:,} events due at random ms within {span_ms / 1000:g} s,"
         " from the first due time to the last receipt"

@@ -28,7 +28,8 @@ def _measure(events: int, lab: Lab) -> Figures:
 
 
 async def _publish(address: str, events: int) -> Figures:
-    async_s, sync_s = [], []
+    async_s = []
+    sync_s = []
     async with connect(address) as db:
         await db.create_topic("bench")
         with sync.connect(address) as blocking:

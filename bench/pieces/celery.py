@@ -20,8 +20,15 @@ from bench.peers.server import ROOT
 
 _APP: Final = "bench.peers.celery_app"
 _WORKER: Final = (
-    *(sys.executable, "-m", "celery", "--app", _APP, "worker", "--pool=threads", "--concurrency=8"),
-    *("--without-gossip", "--without-mingle", "--without-heartbeat"),
+    sys.executable,
+    *("-m", "celery"),
+    *("--app", _APP),
+    "worker",
+    "--pool=threads",
+    "--concurrency=8",
+    "--without-gossip",
+    "--without-mingle",
+    "--without-heartbeat",
 )
 _DAY_S: Final = 86_400
 
@@ -52,7 +59,8 @@ def _on_redis(tasks: int, lab: Lab) -> Figures:
 
 
 def _measure(url: str, tasks: int, home: Path) -> Figures:
-    times, log = home / "times", home / "worker.log"
+    times = home / "times"
+    log = home / "worker.log"
     times.touch()
     env = {**os.environ, "CELERY_BROKER_URL": url, "BENCH_TIMES": str(times)}
 

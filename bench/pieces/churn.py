@@ -39,7 +39,8 @@ def _measure(seconds: float, rate: int, lab: Lab) -> Figures:
 
 
 async def _churn(node: NodeProcess, seconds: int, rate: int) -> list[float]:
-    sizes, began_s = [], time.monotonic()
+    sizes = []
+    began_s = time.monotonic()
     async with connect(node.address, timeout=60) as db, anyio.create_task_group() as tasks:
         await db.create_topic(TOPIC, 4)
         tasks.start_soon(_consume, db)

@@ -43,7 +43,8 @@ def _measure(events: int, keys: int, lab: Lab) -> Figures:
             last |= lab.run(_update, node.address, range(first, min(events, first + _PART)), keys)
             peak = max(peak, _partition_bytes(home))
         rate = events / (time.monotonic() - began_s)
-        before, size = -1, _partition_bytes(home)
+        before = -1
+        size = _partition_bytes(home)
         while size != before:
             time.sleep(_SETTLE_S)
             node.wait_until_idle()
@@ -64,7 +65,8 @@ def _partition_bytes(home: Path) -> int:
 
 async def _update(address: str, numbers: range, keys: int) -> dict[bytes, int]:
     """Publish numbered updates, and return each key's last number."""
-    rng, last = random.Random(numbers.start), {}
+    rng = random.Random(numbers.start)
+    last = {}
     async with connect(address, timeout=60) as db:
         await db.create_topic(_TOPIC, cleanup="compact", dedup_window_ms=1000)
         for at in range(0, len(numbers), _BATCH):

@@ -46,7 +46,8 @@ def _measure(count: int, seconds: float, lab: Lab, *, greeted: bool) -> Figures:
     options = [f"--max-connections={count + 10}", "--handshake-timeout=1h", "--idle-timeout=1d"]
     with lab.home() as home, NodeProcess(home, options) as node:
         lab.run_here(_publish, node, 1)
-        alone, before = lab.run_here(_publish, node, seconds), node.rss_bytes()
+        alone = lab.run_here(_publish, node, seconds)
+        before = node.rss_bytes()
         with ExitStack() as stack:
             sockets = _open(node, count, stack, greeted=greeted)
             node.wait_until_idle()
@@ -90,7 +91,8 @@ async def _publish(
 ) -> Figures:
     """Publish one event at a time. The first one's time includes connecting."""
     took_ms: list[float] = []
-    before_s, began_s = node.cpu_s(), time.monotonic()
+    before_s = node.cpu_s()
+    began_s = time.monotonic()
     until_s = began_s + seconds
     async with connect(node.address, timeout=60) as db, anyio.create_task_group() as tasks:
         await db.create_topic(TOPIC)

@@ -25,7 +25,8 @@ def piece(
         measure = partial(_measure, shape, min(events, shape.count), seconds, cold=cold)
         return Case(f"{name}, {shape.count:,} stored", measure, shape)
 
-    scattered, ordered = Shape(events), Shape(events, window_events=events, window_ms=1)
+    scattered = Shape(events)
+    ordered = Shape(events, window_events=events, window_ms=1)
     cases = [
         case("log order, batches", ordered),
         *(case("scattered, batches", Shape(each)) for each in sorted({events, *count})),

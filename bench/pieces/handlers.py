@@ -41,9 +41,11 @@ async def _drain(address: str, consume: Consume, events: int) -> Figures:
     async with connect(address) as db:
         await db.create_topic(_NAME)
         await db.publish_many(_NAME, [Event(payload=bytes(256))] * events)
-        began_s, cpu_s = time.perf_counter(), time.process_time()
+        began_s = time.perf_counter()
+        cpu_s = time.process_time()
         await consume(db, events)
-        wall_s, cpu_s = time.perf_counter() - began_s, time.process_time() - cpu_s
+        wall_s = time.perf_counter() - began_s
+        cpu_s = time.process_time() - cpu_s
         if lag := (await db.groups(_NAME))[0].lag:
             raise BenchError(f"{lag:,} events were not acked")
     return {"events/s": events / wall_s, "client CPU µs/event": cpu_s / events * 1e6}

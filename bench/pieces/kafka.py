@@ -50,7 +50,8 @@ def _compare(measure: Callable[[_Side], tuple[float, float]], lab: Lab) -> Figur
         "Kafka": (kafka_client.publish, kafka_client.drain, kafka_client.receive),
         "native": (publishing.publish, receiving.drain, receiving.receive),
     }
-    results, costs = {}, {}
+    results = {}
+    costs = {}
     for name, works in workloads.items():
         kafka = f"127.0.0.1:{free_ports(1)[0]}"
         with lab.home() as home, NodeProcess(home, ["--kafka-listen", kafka]) as node:

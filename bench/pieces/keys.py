@@ -40,7 +40,8 @@ def piece(count: tuple[int, ...] = (100_000, 10_000_000)) -> Piece:
 def _measure(count: int, lab: Lab) -> Figures:
     keys = max(1, count // EVENTS_PER_KEY)
     with lab.home() as home, NodeProcess(home) as node:
-        began_s, cpu_s = time.monotonic(), node.cpu_s()
+        began_s = time.monotonic()
+        cpu_s = node.cpu_s()
         for first in range(0, count, _PART):
             lab.run(_fill, node.address, range(first, min(count, first + _PART)), keys)
         figures = {"events/s": count / (time.monotonic() - began_s)}
@@ -60,8 +61,10 @@ def _measure(count: int, lab: Lab) -> Figures:
 
 
 async def _fill(address: str, numbers: range, keys: int) -> None:
-    rng, due_ms = random.Random(numbers.start), now_ms() + HOUR_MS
-    payload, starts = rng.randbytes(256), iter(range(0, len(numbers), _BATCH))
+    rng = random.Random(numbers.start)
+    due_ms = now_ms() + HOUR_MS
+    payload = rng.randbytes(256)
+    starts = iter(range(0, len(numbers), _BATCH))
 
     async def publish() -> None:
         for at in starts:
@@ -84,7 +87,8 @@ async def _fill(address: str, numbers: range, keys: int) -> None:
 
 async def _search(address: str, keys: int) -> float:
     """Count the same random keys on every call, and return the median time in ms."""
-    rng, times_ms = random.Random(0), []
+    rng = random.Random(0)
+    times_ms = []
     async with connect(address, timeout=60) as db:
         for _ in range(SEARCHES):
             began_s = time.perf_counter()

@@ -21,7 +21,8 @@ def piece(
     """Build one warm and two cold cases for each rate."""
     cases = []
     for each in rate:
-        events, span_ms = int(each * seconds), int(seconds * 1000)
+        events = int(each * seconds)
+        span_ms = int(seconds * 1000)
         # Whole windows only, so that each has the full rate.
         shape = Shape((-(-others // events) + SPARE_WINDOWS) * events, events, span_ms)
         cold = f"{each:,}/s, cold, {others:,} others"
@@ -68,7 +69,8 @@ def _most_windows(shape: Shape) -> int:
 
 def _cold(dataset: Dataset, shape: Shape, due_ms: int) -> Figures:
     dataset.skip_to(due_ms)
-    events, wait_ms = shape.window_events, shape.window_ms + DELIVERY_TIMEOUT_MS
+    events = shape.window_events
+    wait_ms = shape.window_ms + DELIVERY_TIMEOUT_MS
     with dataset.node(cold=True) as node:
         usage = Usage(node)
         receipts = dataset.lab.run(

@@ -47,7 +47,8 @@ def piece(percent: int = 100) -> Piece:
 
 
 def _measure(name: str, limit: int, percent: int, add: Add, lab: Lab) -> Figures:
-    options, tenth = ["--idle-timeout=1d"], limit * percent // 1000
+    options = ["--idle-timeout=1d"]
+    tenth = limit * percent // 1000
     if name == "users":
         (path := lab.directory / "token").write_text(_TOKEN)
         options.append(f"--admin-token-file={path}")

@@ -53,7 +53,8 @@ class _Group:
 
     async def change(self) -> Figures:
         """Make each change in turn, and time it."""
-        figures, node = {}, choice(self._nodes)
+        figures = {}
+        node = choice(self._nodes)
         async with (
             connect(addresses(self._nodes), timeout=60) as db,
             anyio.create_task_group() as tasks,

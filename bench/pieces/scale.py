@@ -68,10 +68,8 @@ async def _transfer(nodes: Sequence[NodeProcess], topic: str, count: int) -> lis
     moves_s = []
     async with connect(addresses(nodes), timeout=60) as db:
         for partition in range(min(count, _TRANSFERS)):
-            key, leader = (
-                key_of(partition, count),
-                (await db.cluster.topic(topic))[partition].leader,
-            )
+            key = key_of(partition, count)
+            leader = (await db.cluster.topic(topic))[partition].leader
             to = f"n{(int(leader[1:]) + 1) % len(nodes)}"
             began_s = time.monotonic()
             await db.cluster.transfer(to, topic=topic, partition=partition)

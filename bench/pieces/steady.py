@@ -40,13 +40,18 @@ def piece(rate: int = 2000, seconds: float = 20.0, events: int = BEYOND_CACHE) -
 
 
 def _measure(shape: Shape, rate: int, lab: Lab) -> Figures:
-    seconds, events = shape.window_ms / 1000, shape.window_events
+    seconds = shape.window_ms / 1000
+    events = shape.window_events
     with open_dataset(lab, shape, pending_windows=2) as dataset:
-        firing, cancelled = dataset.take_window(), dataset.take_window()
-        first, after_all_ms = dataset.unused_number(), dataset.window(shape.windows).start_ms
+        firing = dataset.take_window()
+        cancelled = dataset.take_window()
+        first = dataset.unused_number()
+        after_all_ms = dataset.window(shape.windows).start_ms
         dataset.skip_to(firing.start_ms)
         with dataset.node() as node:
-            address, shift_ms, before_s = node.address, node.shift_ms, node.cpu_s()
+            address = node.address
+            shift_ms = node.shift_ms
+            before_s = node.cpu_s()
             wait_ms = shape.window_ms + DELIVERY_TIMEOUT_MS
             consumer = lab.start(
                 receive_from, address, TOPIC, events, firing.start_ms, wait_ms, shift_ms=shift_ms
@@ -56,8 +61,10 @@ def _measure(shape: Shape, rate: int, lab: Lab) -> Figures:
                 write, address, pace, first, after_all_ms, cancelled.numbers
             )
             receipts = consumer.result(WORK_S_MAX + GRACE_S)
-            busy_s, peak_rss_bytes = node.cpu_s() - before_s, node.peak_rss_bytes()
-    violations, late = receipts.violations(events), spread(receipts.late_ms())
+            busy_s = node.cpu_s() - before_s
+            peak_rss_bytes = node.peak_rss_bytes()
+    violations = receipts.violations(events)
+    late = spread(receipts.late_ms())
     return {
         "published/s": publishes.per_second(),
         "cancelled/s": cancels.per_second(),
@@ -75,14 +82,17 @@ async def write(
     address: str, pace: Pace, first: int, due_ms: int, old: range
 ) -> tuple[Singles, Singles]:
     """Publish events from number `first` at `pace`, and cancel the `old` ones in random order."""
-    publishes, cancels = Singles(), Singles()
-    numbers, to_cancel = count(first), random.sample(old, len(old))
+    publishes = Singles()
+    cancels = Singles()
+    numbers = count(first)
+    to_cancel = random.sample(old, len(old))
     step_ns = int(pace.seconds * 1e9 / len(old))
     cancel_turns = iter([pace.start_ms * 1_000_000 + turn * step_ns for turn in range(len(old))])
     async with connect(address, timeout=60) as db, anyio.create_task_group() as tasks:
 
         async def publish() -> None:
-            number, at = next(numbers), due_ms + random.randrange(HOUR_MS)
+            number = next(numbers)
+            at = due_ms + random.randrange(HOUR_MS)
             await db.publish(TOPIC, payload(number), message_id=message_id(number), at=at)
 
         async def cancel() -> None:

@@ -144,7 +144,8 @@ async def _receive(address: str, events: int) -> Figures:
 
 
 async def _work(address: str, events: int) -> list[float]:
-    worker, late_ms = Worker(), []
+    worker = Worker()
+    late_ms = []
 
     @worker.handler(_NAME, group="worker")
     async def note(event: Delivery) -> None:

@@ -58,7 +58,8 @@ def test_finished_runs_are_saved_before_the_next_one_starts(tmp_path):
 
 
 def test_cases_are_selected_by_a_part_of_their_name():
-    warm, cold = Case("warm", lambda _: {}), Case("cold", lambda _: {})
+    warm = Case("warm", lambda _: {})
+    cold = Case("cold", lambda _: {})
     pieces = [Piece(name, "T", [warm, cold]) for name in "ab"]
     assert select(pieces, ["b: co"]) == [Piece("b", "T", [cold])]
     with pytest.raises(BenchError, match="a: warm"):

@@ -72,7 +72,8 @@ def test_the_headline_fills_ten_million_events_only_once():
 
 @pytest.mark.soak
 def test_a_kept_dataset_is_drained_without_waiting_for_its_due_times(tmp_path):
-    data, path = tmp_path / "data", tmp_path / "found.json"
+    data = tmp_path / "data"
+    path = tmp_path / "found.json"
     command = ["drain", "--events", "2000", "--case", "cold", "--runs", "1", "--data", str(data)]
     result = CliRunner().invoke(main, [*command, "--json", str(path)])
     assert result.exit_code == 0, result.output

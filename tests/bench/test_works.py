@@ -57,7 +57,8 @@ class FakeSystem:
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
         del until_ms
         self.calls.append("receive")
-        receipts, future = Receipts(), Future[Receipts]()
+        receipts = Receipts()
+        future = Future[Receipts]()
         for number in range(count - self.lost):
             receipts.due_ms.append(self.due_ms)
             receipts.received_ns.append((self.due_ms + 2) * 1_000_000)
@@ -104,7 +105,9 @@ def test_pending_reports_memory_per_event_and_restart_time(lab: Lab) -> None:
 def test_lateness_reports_percentiles_and_missing_events(lab: Lab) -> None:
     figures = measured(works.lateness([FakeSystem(lost=3)], 0.01), lab)
     assert figures["p99 ms"] == 2
-    assert (figures["missing"], figures["twice"], figures["early"]) == (3, 0, 0)
+    assert figures["missing"] == 3
+    assert figures["twice"] == 0
+    assert figures["early"] == 0
 
 
 def test_a_burst_ends_with_its_last_receipt(lab: Lab) -> None:
@@ -147,4 +150,5 @@ def test_slow_systems_are_skipped_at_high_rates() -> None:
 
 def test_a_scattered_drain_counts_only_the_events_that_arrived(lab):
     figures = measured(works.scattered([FakeSystem(lost=200)], 0.001), lab)
-    assert (figures["events/s"], figures["missing"]) == (500_000, 200)
+    assert figures["events/s"] == 500_000
+    assert figures["missing"] == 200

@@ -61,7 +61,8 @@ class Instructions:
         if event == "opcode":
             self._by_code[frame.f_code.co_filename] += 1
         elif event == "call":
-            frame.f_trace_opcodes, frame.f_trace_lines = True, False
+            frame.f_trace_opcodes = True
+            frame.f_trace_lines = False
         return self._trace
 
 

@@ -35,7 +35,8 @@ async def live(clock: MockClock, nodes: int, counted: AbstractContextManager[obj
 
         async def publish(count: int) -> None:
             for _ in range(count):
-                due_ms, message_id = now_ms() + rng.randrange(200, 600), rng.randbytes(16).hex()
+                due_ms = now_ms() + rng.randrange(200, 600)
+                message_id = rng.randbytes(16).hex()
                 await db.publish(rng.choice(_TOPICS), _PAYLOAD, message_id=message_id, at=due_ms)
                 await trio.sleep(_GAP_S)
 

@@ -64,7 +64,8 @@ async def _publish_apart(node: Broker, db: Client) -> int:
 
 async def _publish_raw(node: Broker, _: Client) -> int:
     """Send one request per event, as separate clients would, so only the node can batch them."""
-    client, frames = await node.connect(), []
+    client = await node.connect()
+    frames = []
     for _n in range(_CALLERS):
         row = raw_event(node.random.randbytes(8).hex(), node.now_ms + _HOUR_MS, _PAYLOAD)
         request = m.Publish(client.number(), "t", 0, memoryview(encode_single(row)))

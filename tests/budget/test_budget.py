@@ -21,7 +21,8 @@ pinned = pytest.mark.skipif(
 @pytest.mark.parametrize("name", NAMES)
 def test_a_hot_path_stays_within_its_budget(name: str) -> None:
     """A much lower count also fails, because a stale budget would hide later regressions."""
-    spent, budget = sum(instructions(name).values()), sum(budgets()[name].values())
+    spent = sum(instructions(name).values())
+    budget = sum(budgets()[name].values())
     assert spent <= budget * (1 + TOLERANCE), "over budget: fix the regression or justify it"
     assert spent >= budget * (1 - TOLERANCE), "under budget: run python -m tests.budget --write"
 

@@ -55,7 +55,9 @@ def test_whole_milliseconds_are_not_rounded_up(ms: int) -> None:
 @pytest.mark.parametrize(
     ("start", "expected"),
     [
-        *(("earliest", "earliest"), ("latest", "latest"), (5, 5)),
+        ("earliest", "earliest"),
+        ("latest", "latest"),
+        (5, 5),
         (dt.datetime(1970, 1, 1, 0, 0, 1, tzinfo=dt.UTC), 1000),
     ],
 )

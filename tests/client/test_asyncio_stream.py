@@ -37,7 +37,8 @@ def over_tcp(test: Callable[[], Awaitable[None]]) -> Callable[[str], None]:
 async def pair() -> AsyncIterator[tuple[ByteStream, SocketStream]]:
     """Yield the client and server ends of a TCP connection."""
     accepted: list[SocketStream] = []
-    arrived, over = anyio.Event(), anyio.Event()
+    arrived = anyio.Event()
+    over = anyio.Event()
 
     async def accept(stream: SocketStream) -> None:
         async with stream:

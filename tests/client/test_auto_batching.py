@@ -58,7 +58,8 @@ async def test_concurrent_publishes_share_a_frame(node, db) -> None:
     offsets = set()
     for message_id, outcome in outcomes.items():
         assert isinstance(outcome, PublishResult)
-        assert (outcome.message_id, outcome.duplicate) == (message_id, False)
+        assert outcome.message_id == message_id
+        assert outcome.duplicate is False
         offsets.add(outcome.offset)
     assert offsets == {1, 2, 3}
 

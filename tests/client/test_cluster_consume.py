@@ -314,7 +314,8 @@ async def test_unused_credits_move_to_the_busy_node() -> None:
                 await anext(events)
             leased = sum(len(cursor.leases) for cursor in cluster.cursors.values())
             assert leased + sum(granted(cluster).values()) <= 9
-        assert (leased, sum(granted(cluster).values())) == (9, 0)
+        assert leased == 9
+        assert sum(granted(cluster).values()) == 0
 
 
 @both_backends
@@ -376,7 +377,8 @@ async def test_leaving_races_with_the_subscribe_response() -> None:
         await anyio.wait_all_tasks_blocked()
         subscription.return_credits()
         assert not subscription.confirmed
-        assert (inbox.credits.granted, inbox.credits.spare) == (0, 10)
+        assert inbox.credits.granted == 0
+        assert inbox.credits.spare == 10
 
 
 @on_fake_cluster

@@ -31,7 +31,8 @@ from tests.client.fake_node import Peer, fails_with, stays_silent
 from tests.client.virtual_time import both_backends
 
 #: Keys of partitions 0 and 1 of three.
-KEY_0, KEY_1 = b"c", b"g"
+KEY_0 = b"c"
+KEY_1 = b"g"
 
 
 def events(count: int) -> list[Event]:

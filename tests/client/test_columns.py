@@ -81,5 +81,7 @@ def test_frames_are_split_by_size_but_never_empty(size: int) -> None:
 def test_missing_ids_are_generated_in_ascending_order() -> None:
     made = columns([Event(payload=b""), Event(payload=b"", message_id="mine"), Event(payload=b"")])
     first, mine, last = made.message_ids
-    assert (mine, len(first), len(last)) == ("mine", 32, 32)
+    assert mine == "mine"
+    assert len(first) == 32
+    assert len(last) == 32
     assert first < last

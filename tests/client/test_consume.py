@@ -32,9 +32,16 @@ async def test_delivery_exposes_all_event_fields(node, db) -> None:
     node.now_ms += 107
     async with db.consume("orders", group="g") as events:
         ev = await anext(events)
-        assert (ev.message_id, ev.payload, ev.key, ev.meta) == ("a", b"p", b"k", {"n": None})
-        assert (ev.schedule_ts, ev.published_ts) == (WALL_MS + 100, WALL_MS)
-        assert (ev.partition, ev.offset, ev.position, ev.attempt) == (0, 0, 0, 1)
+        assert ev.message_id == "a"
+        assert ev.payload == b"p"
+        assert ev.key == b"k"
+        assert ev.meta == {"n": None}
+        assert ev.schedule_ts == WALL_MS + 100
+        assert ev.published_ts == WALL_MS
+        assert ev.partition == 0
+        assert ev.offset == 0
+        assert ev.position == 0
+        assert ev.attempt == 1
         assert ev.lateness_ms == 7
         assert repr(ev) == "<Delivery 'a' partition=0 position=0 attempt=1>"
 
@@ -44,7 +51,9 @@ async def test_an_event_without_key_and_headers_has_none(db) -> None:
     await db.publish("orders", b"")
     async with db.consume("orders", group="g") as events:
         ev = await anext(events)
-        assert (ev.key, ev.meta, ev.payload) == (None, {}, b"")
+        assert ev.key is None
+        assert ev.meta == {}
+        assert ev.payload == b""
 
 
 @on_fake_node
@@ -53,7 +62,8 @@ async def test_deliveries_come_in_the_order_of_their_positions(db) -> None:
     async with db.consume("orders", group="g", credits=3) as events:
         for i in range(10):
             ev = await anext(events)
-            assert (ev.position, ev.payload) == (i, b"%d" % i)
+            assert ev.position == i
+            assert ev.payload == b"%d" % i
             await ev.ack()
 
 
@@ -87,7 +97,8 @@ async def test_batches_return_buffered_events_up_to_the_limit() -> None:
         await publish(db, 10)
         async with db.consume("orders", group="g") as events:
             await anyio.wait_all_tasks_blocked()
-            sizes, payloads = [], set()
+            sizes = []
+            payloads = set()
             async for batch in events.batches(max_events=4):
                 sizes.append(len(batch))
                 payloads |= {ev.payload for ev in batch}
@@ -182,10 +193,14 @@ async def test_subscription_options_reach_the_node(node, db) -> None:
         db.consume("orders", group="h", start="latest"),
     ):
         first, second = node.got(m.Subscribe)
-    assert (first.group, first.mode, first.start, first.credits) == ("g", "shared", 1000, 7)
-    assert (second.group, second.mode, second.start, second.credits) == (
-        *("h", "ordered", "latest", 256),
-    )
+    assert first.group == "g"
+    assert first.mode == "shared"
+    assert first.start == 1000
+    assert first.credits == 7
+    assert second.group == "h"
+    assert second.mode == "ordered"
+    assert second.start == "latest"
+    assert second.credits == 256
     assert first.subscription != second.subscription
 
 

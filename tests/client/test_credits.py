@@ -168,7 +168,8 @@ def test_grants_are_immediate_when_the_buffer_is_empty() -> None:
 
 def test_node_without_credits_gets_a_grant_despite_a_full_buffer() -> None:
     credits_ = Credits(16)
-    busy, empty = credits_.add(), credits_.add()
+    busy = credits_.add()
+    empty = credits_.add()
     for account in (busy, empty):
         credits_.attach(account)
         credits_.receive(account, 8)
@@ -181,7 +182,8 @@ def test_new_node_gets_its_share_by_recall() -> None:
     credits_ = Credits(9)
     first = attached(credits_)
     second = attached(credits_)
-    assert (credits_.excess(first), second.granted) == (5, 0)
+    assert credits_.excess(first) == 5
+    assert second.granted == 0
     credits_.recalled(first, 5)
     assert credits_.next_grant(second) == 5
 
@@ -224,7 +226,8 @@ def test_held_events_of_a_removed_node_reduce_all_shares() -> None:
     credits_.hand_out(gone, gone.buffered)
     credits_.remove(gone)
     shares = sorted([credits_.share(first), credits_.share(second)])
-    assert (credits_.held, shares) == (1, [1, 2])
+    assert credits_.held == 1
+    assert shares == [1, 2]
 
 
 def test_credits_rotate_once_held_events_make_them_scarce() -> None:
@@ -244,7 +247,8 @@ def test_credits_rotate_once_held_events_make_them_scarce() -> None:
             credits_.recalled(account, credits_.excess(account))
         for account in accounts:
             credits_.next_grant(account)
-        assert (credits_.granted, credits_.starved) == (1, True)
+        assert credits_.granted == 1
+        assert credits_.starved is True
         seen |= {place for place, account in enumerate(accounts) if account.granted}
         credits_.rotate()
     assert seen == {0, 1, 2}

@@ -30,8 +30,16 @@ def test_headers_round_trip(meta: dict[str, MetaValue]) -> None:
 @pytest.mark.parametrize(
     "meta",
     [
-        *("a", [("a", 1)], {1: "a"}, {"a": [1]}, {"a": {}}, {"a": object()}, {"a": bytearray(1)}),
-        *({"a": 2**64}, {"a": "\ud800"}, {"a": b"x" * MAX_META_BYTES}),
+        "a",
+        [("a", 1)],
+        {1: "a"},
+        {"a": [1]},
+        {"a": {}},
+        {"a": object()},
+        {"a": bytearray(1)},
+        {"a": 2**64},
+        {"a": "\ud800"},
+        {"a": b"x" * MAX_META_BYTES},
     ],
 )
 def test_invalid_headers_are_rejected(meta: Any) -> None:

@@ -6,7 +6,8 @@ from tests.support.in_process import broker
 
 
 async def test_a_new_member_waits_for_the_events_of_the_former_one(clock):
-    steps, members = {0: [], 1: []}, []
+    steps = {0: [], 1: []}
+    members = []
 
     async def work(name):
         async with db.consume("t", group="g", credits=30) as events:

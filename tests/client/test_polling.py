@@ -60,7 +60,8 @@ async def test_a_polling_member_gets_what_a_busy_one_has_buffered(clock):
             with trio.fail_after(2):
                 await ready.wait()
             [event] = await idle.poll()
-            assert (event.message_id, event.attempt) == ("1", 1)
+            assert event.message_id == "1"
+            assert event.attempt == 1
 
 
 async def test_credits_can_be_raised_and_lowered(clock):
@@ -75,7 +76,9 @@ async def test_credits_can_be_raised_and_lowered(clock):
         second = await arrived()
         events.set_credits(3)
         await first.ack()
-        assert (len(first), len(second), len(await arrived())) == (2, 5, 0)
+        assert len(first) == 2
+        assert len(second) == 5
+        assert len(await arrived()) == 0
         await second.ack()
         assert len(await arrived()) == 3
         with pytest.raises(InvalidArgument, match="credits"):

@@ -65,19 +65,25 @@ async def test_every_field_of_a_publish_arrives(node, db) -> None:
     at = dt.datetime.fromtimestamp(WALL_MS / 1000, dt.UTC)
     await db.publish("orders", b"p", message_id="é", key=b"k", meta={"n": 1}, at=at)
     batch = sent(node)
-    assert (batch.message_id(0), batch.payload(0), batch.key(0)) == ("é".encode(), b"p", b"k")
-    assert (batch.meta(0), batch.due[0], batch.flags[0]) == (b"\x81\xa1n\x01", WALL_MS, 0)
+    assert batch.message_id(0) == "é".encode()
+    assert batch.payload(0) == b"p"
+    assert batch.key(0) == b"k"
+    assert batch.meta(0) == b"\x81\xa1n\x01"
+    assert batch.due[0] == WALL_MS
+    assert batch.flags[0] == 0
 
 
 @on_fake_node
 async def test_relative_due_time_is_flagged(node, db) -> None:
     """The flag makes a later retry a duplicate instead of a conflict."""
     await db.publish("orders", b"", message_id="a", after=1.5)
-    assert (sent(node).due[0], sent(node).flags[0]) == (WALL_MS + 1500, RELATIVE)
+    assert sent(node).due[0] == WALL_MS + 1500
+    assert sent(node).flags[0] == RELATIVE
     node.now_ms += 60_000
     assert (await db.publish("orders", b"", message_id="a", after=1.5)).duplicate
     await db.publish("orders", b"")
-    assert (sent(node).due[0], sent(node).flags[0]) == (NOW, RELATIVE)
+    assert sent(node).due[0] == NOW
+    assert sent(node).flags[0] == RELATIVE
 
 
 @pytest.mark.parametrize(
@@ -99,7 +105,9 @@ async def test_an_expiry_is_a_time_or_counts_from_the_due_time(
     async with db.publisher("orders") as buffered:
         await buffered.send(b"p", key=b"k", meta={"n": 1}, **times)
     for batch in (sent(node, -2), sent(node)):
-        assert (batch.expires(0), batch.key(0), batch.payload(0)) == (expires_ts, b"k", b"p")
+        assert batch.expires(0) == expires_ts
+        assert batch.key(0) == b"k"
+        assert batch.payload(0) == b"p"
 
 
 @pytest.mark.parametrize(
@@ -243,7 +251,8 @@ async def test_cancelled_batches_are_not_sent() -> None:
 async def test_overloaded_is_retried(node, db) -> None:
     node.script(m.Publish, *[fails_with(Overloaded("full"))] * 5)
     result = await db.publish("orders", b"")
-    assert (result.offset, len(node.got(m.Publish))) == (0, 6)
+    assert result.offset == 0
+    assert len(node.got(m.Publish)) == 6
 
 
 @on_fake_node
@@ -303,7 +312,8 @@ async def test_permanent_error_is_not_retried(node, db) -> None:
 async def test_interrupted_publish_is_retried_with_the_same_id(node, db) -> None:
     node.script(m.Publish, stores_and_cuts)
     result = await db.publish("orders", b"x")
-    assert (result.offset, result.duplicate) == (0, True)
+    assert result.offset == 0
+    assert result.duplicate is True
     assert sent(node, 0).ids() == sent(node, 1).ids()
 
 
@@ -351,7 +361,8 @@ async def test_retry_is_rerouted_when_the_topic_was_recreated() -> None:
 
         node.script(m.Publish, recreate_and_cut)
         result = await db.publish("orders", b"x", message_id="pay-42")
-        assert (result.partition, result.duplicate) == (partition_for(None, b"pay-42", 5), False)
+        assert result.partition == partition_for(None, b"pay-42", 5)
+        assert result.duplicate is False
         assert [each.partitions for each in node.got(m.Publish)] == [2, 2, 5]
 
 

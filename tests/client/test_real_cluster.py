@@ -139,7 +139,8 @@ async def test_ack_does_not_apply_to_a_recreated_topic(clock: MockClock) -> None
             await other.publish("t", b"new", message_id="e")
             with trio.fail_after(20):
                 new = await anext(deliveries)
-            assert (new.payload, new.position) == (b"new", old.position)
+            assert new.payload == b"new"
+            assert new.position == old.position
             await old.ack()
             assert [p.lag for p in (await other.group("t", "g")).partitions if p.end] == [1]
             await new.ack()

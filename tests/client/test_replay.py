@@ -75,7 +75,9 @@ async def test_stream_resumes_after_a_retryable_error(node, db) -> None:
     )
     assert [e.offset async for e in db.replay("orders", start=3)] == [3, 4, 5]
     first, second = node.got(m.Replay)
-    assert (first.start, first.place, first.follow) == (3, None, False)
+    assert first.start == 3
+    assert first.place is None
+    assert first.follow is False
     assert second.place == m.ReplayPlace(CUT, 5, 0)
     assert second.stream != first.stream
 
@@ -141,7 +143,8 @@ async def test_consumed_credit_is_returned_in_batches() -> None:
             while sum(given) < nbytes:
                 given = [message.credit for message in node.got(m.ReplayCredit)]
                 await anyio.lowlevel.checkpoint()
-            assert (request.credit, sum(given)) == (1000, nbytes)
+            assert request.credit == 1000
+            assert sum(given) == nbytes
             assert len(given) <= 2
 
 
@@ -164,7 +167,8 @@ async def test_follow_continues_from_the_initial_end_point(node, db) -> None:
     events = [await anext(replay) for _ in range(3)]
     assert [event.offset for event in events] == [0, 1, 2]
     past, coming = node.got(m.Replay)
-    assert (past.follow, coming.follow) == (False, True)
+    assert past.follow is False
+    assert coming.follow is True
     assert coming.place == m.ReplayPlace(CUT, 1, 0)
 
 

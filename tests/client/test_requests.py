@@ -35,7 +35,9 @@ from tests.client.virtual_time import both_backends
 async def test_topics_are_created_listed_and_shown() -> None:
     async with running_node() as node, client_of(node) as db:
         created = await db.create_topic("b", partitions=2, retention_ms=5)
-        assert (created.name, created.partitions, created.settings) == ("b", 2, {"retention_ms": 5})
+        assert created.name == "b"
+        assert created.partitions == 2
+        assert created.settings == {"retention_ms": 5}
         safe = await db.create_topic("c", replication=3, min_insync=2, acks="quorum")
         assert safe.settings == {"replication": 3, "min_insync": 2, "acks": 1}
         await db.create_topic("a")
@@ -74,7 +76,8 @@ async def test_retried_delete_succeeds_if_the_first_response_was_lost(node, db) 
 @on_fake_node
 async def test_delete_raises_not_found_after_an_overloaded_attempt(node, db) -> None:
     """A rejected attempt deleted nothing, so a mistyped name must be reported."""
-    busy, none = fails_with(Overloaded("busy")), fails_with(NotFound("there is none"))
+    busy = fails_with(Overloaded("busy"))
+    none = fails_with(NotFound("there is none"))
     node.script(m.DeleteTopic, busy, none)
     with pytest.raises(NotFound, match="there is none"):
         await db.delete_topic("order")

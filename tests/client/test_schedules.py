@@ -25,8 +25,11 @@ async def test_a_schedule_fires_with_its_payload_key_and_headers(clock: MockCloc
                 event = await anext(aiter(events))
                 occurrence = START_MS + n * MINUTE_MS
                 assert event.message_id == f"report/{schedule.generation}/{occurrence}"
-                assert (event.payload, event.key, event.meta) == (b"daily", b"k", {"n": 1})
-                assert (event.schedule_ts, event.lateness_ms) == (occurrence, 0)
+                assert event.payload == b"daily"
+                assert event.key == b"k"
+                assert event.meta == {"n": 1}
+                assert event.schedule_ts == occurrence
+                assert event.lateness_ms == 0
                 await event.ack()
 
 
@@ -73,7 +76,8 @@ async def test_schedule_fields_round_trip(clock: MockClock) -> None:
         assert await db.schedules.get("s") == put
         assert [one async for one in db.schedules.list()] == [put]
         resumed = await db.schedules.resume("s")
-        assert (resumed.paused, resumed.next_ts) == (False, 1_901_232_000_000 + 23_400_000)
+        assert resumed.paused is False
+        assert resumed.next_ts == 1_901_232_000_000 + 23_400_000
         assert (await db.schedules.pause("s")).paused
         await db.schedules.delete("s")
         assert [one async for one in db.schedules.list()] == []

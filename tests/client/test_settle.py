@@ -155,9 +155,14 @@ async def test_nack_redelivers_with_the_next_attempt_number() -> None:
         ev = await anext(events)
         await ev.nack()
         again = await anext(events)
-        assert (again.position, again.attempt, again.message_id) == (0, 2, ev.message_id)
+        assert again.position == 0
+        assert again.attempt == 2
+        assert again.message_id == ev.message_id
         [nack] = node.got(m.Nack)
-        assert (nack.position, nack.attempt, nack.delay_ms, nack.reason) == (0, 1, None, "")
+        assert nack.position == 0
+        assert nack.attempt == 1
+        assert nack.delay_ms is None
+        assert nack.reason == ""
 
 
 @both_backends
@@ -165,7 +170,8 @@ async def test_a_nack_carries_its_delay_and_reason() -> None:
     async with consuming(1) as (node, _, events):
         await (await anext(events)).nack(delay=1.5, reason="x" * 2000)
         [nack] = node.got(m.Nack)
-        assert (nack.delay_ms, nack.reason) == (1500, "x" * 1024)
+        assert nack.delay_ms == 1500
+        assert nack.reason == "x" * 1024
 
 
 @both_backends
@@ -194,7 +200,8 @@ async def test_extend_asks_for_more_time() -> None:
     async with consuming(1) as (node, _, events):
         await (await anext(events)).extend(30)
         [extend] = node.got(m.Extend)
-        assert (extend.attempt, extend.extend_ms) == (1, 30_000)
+        assert extend.attempt == 1
+        assert extend.extend_ms == 30_000
         assert list(pairs(extend.runs)) == [(0, 1)]
 
 

@@ -13,7 +13,8 @@ from tests.support.in_process import topic_broker
 @pytest.fixture
 def frames(monkeypatch) -> list[int]:
     """Record the number of batches in each request."""
-    counts, encode = [], shared_frames.encode_together
+    counts = []
+    encode = shared_frames.encode_together
     monkeypatch.setattr(
         shared_frames, "encode_together", lambda parts: counts.append(len(parts)) or encode(parts)
     )
@@ -52,7 +53,8 @@ async def test_calls_with_different_fields_share_a_request_per_partition(autojum
         for call, results in zip(calls, await together(db, *calls), strict=True):
             for event, result in zip(call, results, strict=True):
                 stored = await db.get("t", result.message_id, key=event.key)
-                assert (stored.partition, stored.offset) == (result.partition, result.offset)
+                assert stored.partition == result.partition
+                assert stored.offset == result.offset
                 assert stored.state == ("pending" if event.schedule_ts else "fired")
                 for name in ("payload", "key", "meta", "expires_ts"):
                     assert getattr(stored, name) == getattr(event, name)
@@ -61,12 +63,15 @@ async def test_calls_with_different_fields_share_a_request_per_partition(autojum
 
 async def test_each_call_learns_of_its_own_duplicates(autojump_clock, frames):
     async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        fired, pending = events("a"), events("b", schedule_ts=node.now_ms + 60_000)
+        fired = events("a")
+        pending = events("b", schedule_ts=node.now_ms + 60_000)
         await db.publish_many("t", fired + pending)
         one, two = await together(db, events("c") + fired, pending + events("d"))
         assert frames == [1, 2]
         assert [result.state for result in one + two] == [None, "fired", "pending", None]
-        assert (one[1].offset, two[0].offset, {one[0].offset, two[1].offset}) == (0, 1, {2, 3})
+        assert one[1].offset == 0
+        assert two[0].offset == 1
+        assert {one[0].offset, two[1].offset} == {2, 3}
 
 
 async def test_a_conflict_fails_only_its_own_call(autojump_clock, frames):
@@ -75,7 +80,8 @@ async def test_a_conflict_fails_only_its_own_call(autojump_clock, frames):
         bad, [good] = await together(db, events("b", "a", payload="other"), events("c"))
         assert frames == [1, 2, 1, 1]
         assert isinstance(bad, Conflict)
-        assert (good.offset, good.duplicate) == (1, False)
+        assert good.offset == 1
+        assert good.duplicate is False
         assert await db.get("t", "b") is None
 
 

@@ -95,7 +95,8 @@ def test_abandoned_connection_discards_unsent_data(
     async def check() -> None:
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
         port = listener.extra(SocketAttribute.local_port)
-        given_up, taken_back = anyio.Event(), anyio.Event()
+        given_up = anyio.Event()
+        taken_back = anyio.Event()
 
         async def fall_silent() -> None:
             [first] = listener.listeners

@@ -18,7 +18,8 @@ OPTIONS = {
 async def test_the_check_agrees_with_a_node(chronos_broker):
     timings = [{"cron": cron} for cron in CRONS]
     timings += [{"every": 60, name: value} for name, values in OPTIONS.items() for value in values]
-    checked, stored = [], []
+    checked = []
+    stored = []
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         for timing in timings:

@@ -58,7 +58,10 @@ def consume(address: str) -> None:
         assert db.dlq.purge("typed", ids=[failing], before=LATER) == 1
         assert [e.json() for e in db.replay("typed", by="fired", end=LATER)] == [[1]]
         beat = db.schedules.put("b", "typed", json=None, every=MINUTE, tz="utc", catch_up="1h")
-        assert (beat.payload, beat.every, beat.tz, beat.catch_up) == (b"null", 60, "UTC", 3600)
+        assert beat.payload == b"null"
+        assert beat.every == 60
+        assert beat.tz == "UTC"
+        assert beat.catch_up == 3600
         assert_type(db.reset_group("typed", "g", to=LATER, force=True), list[GroupMove])
         db.delete_topic("typed")
 

@@ -25,7 +25,9 @@ def both_backends(test: Test) -> Callable[..., None]:
         call = partial(test, **arguments)
         anyio.run(call, backend=backend, backend_options=_OPTIONS[backend]())
 
-    run.__name__, run.__doc__, run.__module__ = test.__name__, test.__doc__, test.__module__
+    run.__name__ = test.__name__
+    run.__doc__ = test.__doc__
+    run.__module__ = test.__module__
     backend = Parameter("backend", Parameter.KEYWORD_ONLY)
     parameters = [*signature(test).parameters.values(), backend]
     # pytest reads the test's parameters from the signature.

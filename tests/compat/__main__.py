@@ -26,9 +26,14 @@ from tests.compat.differences import differences
 from tests.compat.suites import RELEASES, SUITES, extract, python_path
 
 _PYTEST: Final = (
-    *(sys.executable, "-m", "pytest", "--quiet", "--tb=short", "-m", "not soak"),
-    *("-p", "compat_selection", "--continue-on-collection-errors"),
-    *("-o", "faulthandler_timeout=300", "-o", "faulthandler_exit_on_timeout=true"),
+    sys.executable,
+    *("-m", "pytest"),
+    *("--quiet", "--tb=short"),
+    *("-m", "not soak"),
+    *("-p", "compat_selection"),
+    "--continue-on-collection-errors",
+    *("-o", "faulthandler_timeout=300"),
+    *("-o", "faulthandler_exit_on_timeout=true"),
 )
 
 

@@ -27,13 +27,17 @@ class Scene:
     lacks = ()
 
     def __init__(self, nursery, command, directory, db, *, proxy, addresses):
-        self.db, self.proxy = db, proxy
-        self._nursery, self._command, self._addresses = nursery, command, addresses
+        self.db = db
+        self.proxy = proxy
+        self._nursery = nursery
+        self._command = command
+        self._addresses = addresses
         self._directory = directory
 
     async def create(self, partitions=1, mode="shared", **settings):
         """Begin with a new topic. No lease of it ends by time, unless `settings` say so."""
-        self.topic, self._mode = self.prefix + uuid4().hex, mode
+        self.topic = self.prefix + uuid4().hex
+        self._mode = mode
         self._log, self._gate = (self._directory / f"{self.topic}.{end}" for end in ("log", "gate"))
         self._log.touch()
         #: A job that runs until `open_gate`.

@@ -17,7 +17,8 @@ async def test_a_failing_event_becomes_a_dead_letter(scene, then, calls):
     await scene.publish({"a": {"then": then}})
     await scene.start()
     await scene.drained()
-    assert (len(scene.ids()), (await scene.outcome("a")).state) == (calls, "dead")
+    assert len(scene.ids()) == calls
+    assert (await scene.outcome("a")).state == "dead"
 
 
 async def test_a_keys_events_run_one_after_another(scene):
@@ -151,7 +152,8 @@ async def test_a_stop_keeps_to_its_grace_period_without_a_node(scene, state, cal
 async def test_a_buffered_event_that_has_been_stopped_does_not_start(scene, cause):
     await scene.create()
     await scene.warm_up()
-    db, topic = scene.db, scene.topic
+    db = scene.db
+    topic = scene.topic
     await db.pause_group(topic, scene.group)  # So that both events are fetched together.
     await scene.publish({"a": scene.gated})
     expiry = 1 if cause == "expiry" else None

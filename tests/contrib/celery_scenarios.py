@@ -26,8 +26,17 @@ from tests.contrib.celery_support import Site, until
 ACKS: Final = ("early", "late")
 #: The tasks that must run, with either kind of ack.
 _RUN: Final = (
-    *("running", "prefetched", "queued", "countdown", "retried"),
-    *("chain-1", "chain-2", "header-1", "header-2", "callback", "after"),
+    "running",
+    "prefetched",
+    "queued",
+    "countdown",
+    "retried",
+    "chain-1",
+    "chain-2",
+    "header-1",
+    "header-2",
+    "callback",
+    "after",
 )
 #: Those that must not.
 _DROPPED: Final = ("revoked", "revoked-step", "purged", "refused")
@@ -180,7 +189,8 @@ def _settle(site: Site) -> None:
     """Wait until no worker holds a task, so that a second run would have shown."""
 
     def is_idle() -> bool:
-        before, inspect = site.counts(), site.app.control.inspect(timeout=0.5)
+        before = site.counts()
+        inspect = site.app.control.inspect(timeout=0.5)
         replies = [inspect.reserved(), inspect.active()]
         time.sleep(0.2)
         is_empty = all(reply and not any(reply.values()) for reply in replies)

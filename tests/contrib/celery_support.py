@@ -87,7 +87,8 @@ class Site:
     @contextmanager
     def worker(self, pool: str, *options: str, name: str = "one") -> Iterator[subprocess.Popen]:
         """Run a worker, from when it is ready."""
-        log, ready = self.directory / "log", f"{name}@test ready"
+        log = self.directory / "log"
+        ready = f"{name}@test ready"
         before = log.read_text().count(ready) if log.exists() else 0
         words = "worker", "-P", pool, "-n", f"{name}@test", "-l", "INFO", *options
         with self.command(*words) as process:

@@ -19,8 +19,20 @@ pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
 RUNS = Counter(
     [
-        *("replacement", "flaky", "flaky", "flaky", "mail", "all", "committed"),
-        *("retry", "task", "chain", "group", "chord", "nested", "refund"),
+        "replacement",
+        "flaky",
+        "flaky",
+        "flaky",
+        "mail",
+        "all",
+        "committed",
+        "retry",
+        "task",
+        "chain",
+        "group",
+        "chord",
+        "nested",
+        "refund",
     ]
 )
 _MIGRATE = "import celery_app; from django.core.management import call_command as c; c('migrate')"

@@ -87,7 +87,8 @@ def sent(db, name, times_ms):
 def test_schedulers_that_started_at_different_times_send_each_occurrence_once(
     db, name, beats, start_ms
 ):
-    first, second = beats(start_ms + 5), beats(start_ms + 70_000)
+    first = beats(start_ms + 5)
+    second = beats(start_ms + 70_000)
     for hour in (1, 2):
         first.run_at(start_ms + hour * HOUR_MS)
         second.run_at(start_ms + hour * HOUR_MS + 900)
@@ -116,8 +117,10 @@ def test_a_process_of_0_4_0_shares_its_occurrences(db, name, beats, start_ms):
 
 
 def test_a_claim_holds_for_a_time_and_its_takeover_sends_once(db, name, beats, start_ms):
-    slow, other = beats(start_ms + 5), beats(start_ms + 5)
-    due_ms, calls = start_ms + HOUR_MS, []
+    slow = beats(start_ms + 5)
+    other = beats(start_ms + 5)
+    due_ms = start_ms + HOUR_MS
+    calls = []
 
     def stall(entry, **options):
         for late_ms in (CLAIM_MS - 1, CLAIM_MS):
@@ -199,7 +202,8 @@ def test_each_occurrence_passes_through_apply_entry(db, name, beats, start_ms):
 def test_a_schedule_on_another_clock_is_sent_when_celery_sends_it(server, name, clock, rule):
     def minutes_of(kind, broker):
         start = dt.datetime.now(dt.UTC).replace(hour=0, minute=5, second=0, microsecond=0)
-        now, minutes = start, []
+        now = start
+        minutes = []
         with Celery(broker=broker, set_as_current=False) as app:
             app.now = lambda: now
             own = rule(nowfun=lambda: clock(now), app=app)

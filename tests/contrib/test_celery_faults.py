@@ -69,7 +69,8 @@ async def test_rabbitmq_agrees(tmp_path, fault):
 
 async def test_under_load_no_early_ack_task_runs_twice_and_no_task_is_lost(tmp_path):
     faults = int(os.environ.get("CHRONOSDB_TEST_FAULTS", "2"))
-    stopping, sent = threading.Event(), []
+    stopping = threading.Event()
+    sent = []
 
     def send(site: Site) -> None:
         for number in count():

@@ -36,7 +36,8 @@ def db(server):
 def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
     server, db, name, tmp_path, seed
 ):
-    rng, expected = Random(seed), {}
+    rng = Random(seed)
+    expected = {}
     replaces_any = seed % 4 == 3
     topics = [f"{name}.celery", f"{name}.celery__p3"]
     for topic in topics:
@@ -87,7 +88,8 @@ def remind(server, name):
 @pytest.fixture
 def requests(monkeypatch):
     """The names of the requests that clients send, without those that only list topics."""
-    sent, encode = [], Connection._encode
+    sent = []
+    encode = Connection._encode
 
     def note(connection, message):
         if type(message).__name__ not in {"ListTopics", "DescribeTopic", "Ping"}:
@@ -138,7 +140,8 @@ def test_the_relay_looks_up_the_ids_of_a_batch_together(db, name, remind, tmp_pa
 @pytest.mark.parametrize("way", ["argument", "signature", "wrapper", "header", "nested"])
 def test_a_generated_id_that_is_used_again_replaces_its_task(db, name, remind, monkeypatch, way):
     task_id = remind.apply_async(countdown=3600).id
-    options, send_task = {"countdown": 7200, "priority": 3}, remind.app.send_task
+    options = {"countdown": 7200, "priority": 3}
+    send_task = remind.app.send_task
 
     def before_publish(headers, **_):
         before_task_publish.disconnect(before_publish)
@@ -165,7 +168,8 @@ def test_a_generated_id_that_is_used_again_replaces_its_task(db, name, remind, m
 @pytest.mark.usefixtures("db")
 def test_a_continuation_bypasses_the_outbox(server, name, tmp_path):
     site = Site(f"chronos://{server}/{name}", tmp_path)
-    tasks, ways = site.app.tasks, ["retry", "task", "chain", "group", "chord", "nested"]
+    tasks = site.app.tasks
+    ways = ["retry", "task", "chain", "group", "chord", "nested"]
     with site.worker("solo"):
         for way in ways:
             site.send("transactional", way)
@@ -190,7 +194,8 @@ def test_a_continuation_bypasses_the_outbox(server, name, tmp_path):
     ],
 )
 def test_only_what_may_be_a_continuation_waits_out_an_outage(remind, running, sent, is_patient):
-    app, answers = remind.app, []
+    app = remind.app
+    answers = []
 
     def note(**_):
         answers.append(may_be_continuation())
@@ -262,7 +267,8 @@ def test_the_relay_creates_a_queue_as_the_sender_would(server, db, name, tmp_pat
         while relay.step(table):
             pass
     group = db.group(f"{name}.celery", "celery")
-    assert (group.mode, len(group.partitions)) == ("fair", 3)
+    assert group.mode == "fair"
+    assert len(group.partitions) == 3
 
 
 def test_a_fair_queue_limits_each_key_and_retries_keep_theirs(server, db, name, tmp_path):
@@ -276,4 +282,5 @@ def test_a_fair_queue_limits_each_key_and_retries_keep_theirs(server, db, name, 
         until(lambda: site.counts() == {"first": 1, "other": 3})
         (tmp_path / "first").touch()
         until(lambda: "second" in site.labels())
-    assert (db.topic(topic).partitions, len(list(db.replay(topic, key="7")))) == (2, 3)
+    assert db.topic(topic).partitions == 2
+    assert len(list(db.replay(topic, key="7"))) == 3

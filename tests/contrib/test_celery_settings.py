@@ -27,8 +27,11 @@ def settings(url: str, **options):
 
 def test_a_url_has_nodes_a_token_a_prefix_and_tls():
     found = settings("chronos://:s%3Bc/r@t@n1:9000,n2:9001/shop?tls=1&timeout=3s")
-    assert (found.addresses, found.token) == ("n1:9000,n2:9001", "s;c/r@t")
-    assert (found.prefix, found.tls_context(), found.timeout) == ("shop", True, "3s")
+    assert found.addresses == "n1:9000,n2:9001"
+    assert found.token == "s;c/r@t"
+    assert found.prefix == "shop"
+    assert found.tls_context() is True
+    assert found.timeout == "3s"
 
 
 def test_the_transport_reports_the_installed_version():
@@ -37,7 +40,9 @@ def test_the_transport_reports_the_installed_version():
 
 def test_celerys_list_of_urls_is_one_cluster():
     found = settings("chronos://:t@[::1]:9000?tls=1;chronos://[::1]:9001")
-    assert (found.addresses, found.token, found.tls) == ("[::1]:9000,[::1]:9001", "t", True)
+    assert found.addresses == "[::1]:9000,[::1]:9001"
+    assert found.token == "t"
+    assert found.tls is True
 
 
 def test_a_cluster_has_a_url_that_the_standard_library_can_parse():
@@ -55,7 +60,9 @@ def test_a_worker_gets_the_key_among_a_tracers_nested_headers():
 def test_celerys_own_settings_are_not_ignored():
     prefix = {"global_keyprefix": "shop"}
     found = settings("chronos://n", password="t", ssl={"ca_certs": "ca"}, transport_options=prefix)
-    assert (found.token, found.tls_context(), found.prefix) == ("t", "ca", "shop")
+    assert found.token == "t"
+    assert found.tls_context() == "ca"
+    assert found.prefix == "shop"
 
 
 def test_the_token_is_only_where_celery_hides_it():
@@ -102,10 +109,8 @@ def test_each_queue_and_band_has_a_valid_topic_of_its_own(one, other, band, othe
 
 
 def test_ordinary_names_and_ids_are_kept():
-    assert (Names("").queue("celery"), Names("shop").queue("mail", 3)) == (
-        "celery",
-        "shop.mail__p3",
-    )
+    assert Names("").queue("celery") == "celery"
+    assert Names("shop").queue("mail", 3) == "shop.mail__p3"
     assert event_id(UUID) == UUID
     assert len(event_id("x" * 500)) == len(event_id("\udc80")) == 64
 

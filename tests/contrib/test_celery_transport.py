@@ -59,7 +59,8 @@ def pending(db, topic):
 
 class Receiver:
     def __init__(self, connection, *queues, **options):
-        self._connection, self._messages = connection, []
+        self._connection = connection
+        self._messages = []
         self.consumer = connection.Consumer(
             list(queues) or [JOBS],
             connection.channel(),
@@ -87,12 +88,11 @@ def test_a_message_arrives_as_it_was_sent(connection):
     send(connection, b"\x00\xff", headers=headers, correlation_id="c", priority=4)
     send(connection, {"text": "é" * 999}, compression="zlib", priority=4)
     receiver = Receiver(connection)
-    first, second = receiver.next(), receiver.next()
-    assert (first.body, first.headers, second.payload) == (
-        b"\x00\xff",
-        headers,
-        {"text": "é" * 999},
-    )
+    first = receiver.next()
+    second = receiver.next()
+    assert first.body == b"\x00\xff"
+    assert first.headers == headers
+    assert second.payload == {"text": "é" * 999}
     assert first.properties == {"correlation_id": "c", "priority": 4, "delivery_mode": 2}
     assert first.delivery_info == {"exchange": "", "routing_key": "jobs", "redelivered": False}
 
@@ -108,7 +108,8 @@ def test_a_backlog_is_taken_in_order_of_priority(connection, maximum):
     queue = Queue("jobs", max_priority=maximum)
     for priority in [3, 9, 0] * 15:
         send(connection, priority, queue, priority=priority)
-    receiver, taken = Receiver(connection, queue, prefetch_count=1), []
+    receiver = Receiver(connection, queue, prefetch_count=1)
+    taken = []
     time.sleep(0.2)
     for _ in range(45):
         taken.append((message := receiver.next()).payload)
@@ -158,7 +159,8 @@ def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connec
     for number in range(3):
         send(connection, number)
     receiver = Receiver(connection, prefetch_count=2)
-    first, second = receiver.next(), receiver.next()
+    first = receiver.next()
+    second = receiver.next()
     receiver.consumer.cancel()
     with connection.clone() as other:
         successor = Receiver(other)
@@ -175,7 +177,8 @@ def test_kombus_retry_after_a_lost_response_sends_once(
 ):
     if not has_guards:  # As with an older node.
         monkeypatch.setattr(queues, "store_at_once", lambda *_, **__: False)
-    publish, losses = broker.Broker.publish, [Timeout("lost")] * 2
+    publish = broker.Broker.publish
+    losses = [Timeout("lost")] * 2
 
     def lossy(*arguments, **options):
         publish(*arguments, **options)
@@ -218,7 +221,11 @@ def test_senders_that_saw_the_same_finished_task_do_not_replace_each_other(conne
     class Late:
         """A client whose first look at the id came before the other sender's publish."""
 
-        publish, replay, looks = db.publish, db.replay, [seen]
+        publish = db.publish
+        replay = db.replay
+
+        def __init__(self):
+            self.looks = [seen]
 
         def get(self, topic, name, **_):
             return self.looks.pop() if name == "a" and self.looks else db.get(topic, name)
@@ -310,11 +317,9 @@ def test_get_takes_one_message(connection):
     queue = JOBS(connection)
     until(lambda: queue.queue_declare(passive=True).message_count == 2)
     (message := queue.get()).ack()
-    assert (message.payload, queue.get(no_ack=True).payload, queue.get()) == (
-        "first",
-        "later",
-        None,
-    )
+    assert message.payload == "first"
+    assert queue.get(no_ack=True).payload == "later"
+    assert queue.get() is None
 
 
 def test_purge_discards_what_waits_and_what_a_stopped_consumer_had(connection):
@@ -383,7 +388,8 @@ def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path, i
             for label in ("finished", "running"):
                 send(connection, label)
             receiver = Receiver(connection, prefetch_count=5)
-            finished, running = receiver.next(), receiver.next()
+            finished = receiver.next()
+            running = receiver.next()
             if is_lease_lost:  # The message then returns through another subscription.
                 receiver.consumer.cancel()
                 receiver.consumer.consume()

@@ -66,7 +66,8 @@ def test_a_countdown_waits_in_the_database_under_the_tasks_id(shop, db):
     assert result_of(shop.send("record", "near", eta=due)) == "near"
     assert shop.times("near")[0] >= due.timestamp()
     event = db.get("celery", far.id)
-    assert (event.state, event.meta["task"]) == ("pending", "record")
+    assert event.state == "pending"
+    assert event.meta["task"] == "record"
     assert shop.app.control.inspect(limit=1, timeout=20).scheduled() == {"one@test": []}
 
 
@@ -161,7 +162,8 @@ def test_a_task_commits_with_its_row_through_the_outbox(shop, db, tmp_path):
     until(lambda: shop.times("committed"))
     assert not shop.times("rolled back")
     [event] = until(lambda: list(db.pending("new__p3")))
-    assert (event.message_id, sorted(event.meta)) == (later.id, ["schedule", "send_id", "task"])
+    assert event.message_id == later.id
+    assert sorted(event.meta) == ["schedule", "send_id", "task"]
     assert db.group("new__p3", "celery").mode == "shared"
 
 

@@ -37,7 +37,9 @@ class Site:
     """A project whose settings hold in this process and in its workers."""
 
     def __init__(self, directory, server, prefix):
-        self.directory, self.server, self.prefix = directory, server, prefix
+        self.directory = directory
+        self.server = server
+        self.prefix = prefix
 
     @contextmanager
     def configured(self, database=None, **options):
@@ -117,12 +119,12 @@ class TestWithOneWorker:
         running = reaches(jobs.hold.enqueue(str(tmp_path)), "RUNNING")
         waiting = jobs.echo.using(queue_name="mail: é", priority=7).enqueue((1, b"b"), to="\ud83d")
         ready = jobs.echo.get_result(waiting.id)
-        assert (ready.status, ready.started_at, ready.attempts) == ("READY", None, 0)
-        assert (ready.task, ready.args, ready.enqueued_at) == (
-            waiting.task,
-            [[1, "b"]],
-            waiting.enqueued_at,
-        )
+        assert ready.status == "READY"
+        assert ready.started_at is None
+        assert ready.attempts == 0
+        assert ready.task == waiting.task
+        assert ready.args == [[1, "b"]]
+        assert ready.enqueued_at == waiting.enqueued_at
         (tmp_path / "go").touch()
         assert finished(waiting).return_value == [[[1, "b"]], {"to": "\ud83d"}]
         assert waiting.enqueued_at < waiting.started_at <= waiting.finished_at
@@ -135,7 +137,8 @@ class TestWithOneWorker:
         doubled = finished(async_to_sync(jobs.double.aenqueue)(21))
         assert async_to_sync(jobs.double.aget_result)(doubled.id).return_value == 42
         about = jobs.about.get_result(finished(jobs.about.enqueue([1])).id)
-        assert (about.return_value, about.args) == ([about.id, 1, "RUNNING"], [[1]])
+        assert about.return_value == [about.id, 1, "RUNNING"]
+        assert about.args == [[1]]
 
     @pytest.mark.parametrize(
         ("how", "error"),
@@ -143,7 +146,8 @@ class TestWithOneWorker:
     )
     def test_a_failure_is_final_and_signalled_with_its_exception(self, jobs, worker, how, error):
         result = finished(jobs.misbehave.enqueue(how))
-        assert (result.status, result.attempts) == ("FAILED", 1)
+        assert result.status == "FAILED"
+        assert result.attempts == 1
         assert [one.exception_class for one in result.errors] == [error]
         assert result.errors[0].traceback.startswith("Traceback")
         until(lambda: f"signal finished {result.id} FAILED {error.__name__}" in worker.output)
@@ -177,7 +181,8 @@ class TestWithOneWorker:
         running = reaches(jobs.hold.enqueue(str(tmp_path)), "RUNNING")
         db.delete_topic("shared_results")
         (tmp_path / "go").touch()
-        assert (finished(running).status, running.attempts) == ("SUCCESSFUL", 1)
+        assert finished(running).status == "SUCCESSFUL"
+        assert running.attempts == 1
         with does_not_exist():
             earlier.refresh()
 
@@ -229,7 +234,8 @@ def test_a_task_that_no_worker_has_ends_as_a_dead_letter(jobs, bare, db):
         with site.worker():
             until(lambda: list(db.dlq.list(topic)))
     [letter] = db.dlq.list(topic)
-    assert (letter.attempts, "No module named 'newer'" in letter.reason) == (2, True)
+    assert letter.attempts == 2
+    assert "No module named 'newer'" in letter.reason
 
 
 def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site, tmp_path):
@@ -242,7 +248,8 @@ def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site
         until(lambda: "stopping" in second.output)
         (tmp_path / "go").touch()
         assert second.process.wait(20) == 0
-    assert (finished(result).status, len(set(result.worker_ids))) == ("SUCCESSFUL", 2)
+    assert finished(result).status == "SUCCESSFUL"
+    assert len(set(result.worker_ids)) == 2
 
 
 @pytest.mark.soak
@@ -254,7 +261,8 @@ def test_a_second_signal_returns_the_running_task(jobs, site, db):
         worker.process.terminate()
         assert worker.process.wait(20) == 0
     outcome = db.story(f"{site.prefix}.default", result.id).of("django")
-    assert (outcome.state, outcome.failures) == ("retrying", [])
+    assert outcome.state == "retrying"
+    assert outcome.failures == []
 
 
 @pytest.mark.parametrize("concurrency", ["2", soak("1")])
@@ -267,7 +275,8 @@ async def test_a_task_that_outlives_its_node_runs_once(jobs, bare, tmp_path, con
             until((tmp_path / "runs").exists)
             await node.kill()
             await node.start()
-            topic, db = f"{bare.prefix}.default", bare.backend.topics.db
+            topic = f"{bare.prefix}.default"
+            db = bare.backend.topics.db
             until(lambda: db.group(topic, "django").members)
             await trio.sleep(0.3)
             (tmp_path / "go").touch()
@@ -453,9 +462,13 @@ def test_a_bad_option_is_explained(options, text):
 
 def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
     with bare.configured(max_attempts=3, backoff=0.2) as site, site.worker() as worker:
-        healed, failed = jobs.flaky.enqueue(2), jobs.flaky.enqueue(3)
-        assert (finished(healed).return_value, len(healed.errors)) == (3, 2)
-        assert (finished(failed).status, failed.attempts, len(failed.errors)) == ("FAILED", 3, 3)
+        healed = jobs.flaky.enqueue(2)
+        failed = jobs.flaky.enqueue(3)
+        assert finished(healed).return_value == 3
+        assert len(healed.errors) == 2
+        assert finished(failed).status == "FAILED"
+        assert failed.attempts == 3
+        assert len(failed.errors) == 3
         assert (healed.last_attempted_at - healed.started_at).total_seconds() >= 0.8 * (0.2 + 0.4)
         until(lambda: f"signal finished {failed.id}" in worker.output)
         assert worker.output.count(f"signal finished {failed.id}") == 1
@@ -465,7 +478,8 @@ def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
 def test_a_value_that_cannot_be_stored_does_not_repeat_its_task(jobs, bare, how):
     with bare.configured(max_attempts=3, backoff=0) as site, site.worker() as worker:
         result = finished(jobs.misbehave.enqueue(how))
-        assert (result.status, result.attempts) == ("FAILED", 1)
+        assert result.status == "FAILED"
+        assert result.attempts == 1
         until(lambda: f"signal finished {result.id} FAILED" in worker.output)
 
 
@@ -479,7 +493,8 @@ def test_a_task_whose_retry_expires_is_reported_finished(
     schedules = {"s": entry | {"expires_after": "1h"}}
     bare.server = chronos_node.address
     with bare.configured(schedules=schedules, max_attempts=2, backoff=backoff, backoff_max=7200):
-        db, topic = bare.backend.topics.db, f"{bare.prefix}.default"
+        db = bare.backend.topics.db
+        topic = f"{bare.prefix}.default"
         import_module("chronosdb.contrib.django.convergence").Convergence(bare.backend).step()
         runner = import_module("chronosdb.contrib.django.runner").Runner(bare.backend, "test")
         db.schedules.trigger(f"{bare.prefix}.s")
@@ -528,7 +543,8 @@ def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
         db.cancel_where(site.backend.topics.results)  # The killed worker's release ends early.
         convergence.Convergence(site.backend).step()
     assert list(stored()) == [f"{site.prefix}.nightly", f"{site.prefix}.own"]
-    assert (stored()[before.name], before.tz) == (before, settings.TIME_ZONE)
+    assert stored()[before.name] == before
+    assert before.tz == settings.TIME_ZONE
 
 
 @pytest.mark.parametrize(
@@ -564,7 +580,8 @@ def test_the_check_warns_of_a_schedule_whose_task_cannot_take_its_arguments(bare
 def test_the_check_warns_of_a_layout_for_an_unknown_queue(bare):
     with bare.configured(fair={"default": True, "male": True}) as site:
         [warning] = site.backend.check()
-    assert (warning.id, "'male'" in warning.msg) == ("chronosdb.W004", True)
+    assert warning.id == "chronosdb.W004"
+    assert "'male'" in warning.msg
 
 
 def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site):

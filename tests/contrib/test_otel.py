@@ -65,10 +65,13 @@ async def test_a_handler_starts_a_trace_that_links_to_its_producer(traces, db, c
     await chronos_broker.advance(days=30)
     with traces.span("the worker's whole life"):
         await handle(db, nothing)
-    [send], [process] = traces.named("send orders"), traces.named("process orders")
-    assert (send.kind, process.kind) == (SpanKind.PRODUCER, SpanKind.CONSUMER)
+    [send] = traces.named("send orders")
+    [process] = traces.named("process orders")
+    assert send.kind == SpanKind.PRODUCER
+    assert process.kind == SpanKind.CONSUMER
     assert send.parent.span_id == request.context.span_id
-    assert (process.parent, linked(process)) == (None, [send.context.span_id])
+    assert process.parent is None
+    assert linked(process) == [send.context.span_id]
     both = {
         "messaging.system": "chronosdb",
         "messaging.destination.name": "orders",
@@ -139,10 +142,12 @@ async def test_a_def_handler_passes_its_span_and_baggage_on(traces, db):
     await db.publish("orders", b"")
     context.detach(token)
     await handle(db, bill)
-    [process], [send] = traces.named("process orders"), traces.named("send receipts")
+    [process] = traces.named("process orders")
+    [send] = traces.named("send receipts")
     assert send.parent.span_id == process.context.span_id
     receipt = await db.get("receipts", "r")
-    assert (receipt.payload, receipt.meta["baggage"]) == (b"acme", "tenant=acme")
+    assert receipt.payload == b"acme"
+    assert receipt.meta["baggage"] == "tenant=acme"
 
 
 @pytest.mark.usefixtures("traces")
@@ -174,7 +179,8 @@ async def test_odd_or_full_headers_are_delivered_unchanged(traces, db, meta):
     await db.publish("orders", b"", message_id="7", meta=meta)
     await handle(db, nothing)
     [process] = traces.named("process orders")
-    assert (linked(process), process.status.is_ok) == ([], True)
+    assert linked(process) == []
+    assert process.status.is_ok is True
     assert (await db.get("orders", "7")).meta == meta
 
 
@@ -200,7 +206,8 @@ async def test_the_blocking_client_publishes_in_its_callers_trace(traces, tmp_pa
     async with NodeProcess(tmp_path / "data", tmp_path / "log", ("--http", "off")) as node:
         await node.start()
         headers = await trio.to_thread.run_sync(publish, node.address)
-    [request], sends = traces.named("request"), traces.named("send orders")
+    [request] = traces.named("request")
+    sends = traces.named("send orders")
     assert [span.parent.span_id for span in sends] == [request.context.span_id] * 3
     expected = [span.context.span_id for span in [*sends, request]]
     assert [int(header.split("-")[2], 16) for header in headers] == expected

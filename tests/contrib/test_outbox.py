@@ -182,7 +182,8 @@ def test_retry_leaves_a_row_that_the_stamped_batch_cancels(db, dsn, table, name)
     table.stamp(f"batch-{name}", 10)
     assert table.retry() == 0
     drain(db, table)
-    assert (table.backlog(), db.count_pending(topic)) == ((0, 0, 0), 0)
+    assert table.backlog() == (0, 0, 0)
+    assert db.count_pending(topic) == 0
 
 
 @pytest.mark.parametrize("dsn", ["sqlite", soak("postgresql")], indirect=True)
@@ -206,7 +207,8 @@ def test_a_full_topic_holds_up_only_its_own_rows(server, db, dsn, table, name):
             return relay.relayed == count
 
         until(lambda: has_relayed(1))
-        assert (payloads(db, name, 1), table.backlog()[:2]) == (["free"], (1, 0))
+        assert payloads(db, name, 1) == ["free"]
+        assert table.backlog()[:2] == (1, 0)
         db.update_topic(full, max_pending=100)
         relay._now_ms = lambda: now_ms() + 60_000
         until(lambda: has_relayed(2))
@@ -227,7 +229,8 @@ def test_cancels_and_reschedules_follow_their_publishes(db, dsn, table, name):
         outbox.publish(sql, topic, b"new", message_id="replaced", key="bob", after=9, replace=True)
     drain(db, table)
     replaced, moved = db.pending(topic)
-    assert (replaced.payload, moved.schedule_ts) == (b"new", 3_786_912_000_000)
+    assert replaced.payload == b"new"
+    assert moved.schedule_ts == 3_786_912_000_000
 
 
 def test_a_bad_row_is_parked_and_blocks_nothing(db, dsn, table, name):
@@ -367,7 +370,8 @@ async def test_the_relay_waits_out_both_databases_and_reports(postgresql, tmp_pa
             await relay.stop()
     assert run(["outbox", "status", "--dsn", postgresql, "--json"]) == 0
     status = json.loads(capsys.readouterr().out)
-    assert (status["waiting"], [row["topic"] for row in status["parked_rows"]]) == (0, ["typo"])
+    assert status["waiting"] == 0
+    assert [row["topic"] for row in status["parked_rows"]] == ["typo"]
 
 
 @pytest.mark.parametrize("kills", [2, soak(50)])
@@ -378,7 +382,8 @@ async def test_each_committed_row_is_one_event_through_kills(
     script = str(Path(__file__).with_name("outbox_writer.py"))
     with committed(dsn) as sql:
         sql.execute("CREATE TABLE orders (name TEXT PRIMARY KEY)")
-    chance, in_a_batch = random.Random(kills), 0
+    chance = random.Random(kills)
+    in_a_batch = 0
     for kill in range(kills):
         with (
             Program(tmp_path, server, "python", script, dsn, name, str(kill)) as application,
@@ -389,7 +394,8 @@ async def test_each_committed_row_is_one_event_through_kills(
             await application.prints("writing")
             await relay.prints("relaying")
             await trio.sleep(chance.uniform(0.02, 0.2))
-            assert (application.process.poll(), relay.process.poll()) == (None, None)
+            assert application.process.poll() is None
+            assert relay.process.poll() is None
         in_a_batch += bool(table.stamped())
     with committed(dsn) as sql:
         sql.execute("LOCK orders, chronos_outbox")  # Waits for the last commits of the killed.

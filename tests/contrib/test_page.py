@@ -34,10 +34,8 @@ def blocks(heading: str) -> list[str]:
 
 @pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
-    (settings, tasks, command, recurring), [tracing] = (
-        blocks("Django Tasks"),
-        blocks("OpenTelemetry"),
-    )
+    (settings, tasks, command, recurring) = blocks("Django Tasks")
+    [tracing] = blocks("OpenTelemetry")
     write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
     with (tmp_path / "settings.py").open("a") as file:
         file.write(settings.replace(ADDRESS, server) + recurring + tracing + _SDK)

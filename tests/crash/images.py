@@ -95,7 +95,8 @@ def _parts(pending: Sequence[Change], rng: Random) -> Iterator[tuple[str, list[C
     writes = [i for i, (_, piece) in enumerate(pending) if piece]
     if writes:
         last = writes[-1]
-        before, (pos, piece) = list(pending[:last]), pending[last]
+        before = list(pending[:last])
+        (pos, piece) = pending[last]
         assert piece is not None
         for cut in _cuts(len(piece), rng):
             yield "torn", [*before, (pos, piece[:cut])]

@@ -99,7 +99,8 @@ class JournalScript:
         if len(groups) == 1:
             return self._journal.append(log, groups[0], 0)
         log.last_epoch()
-        raw, point = b"", log.point(log.end_lsn)
+        raw = b""
+        point = log.point(log.end_lsn)
         for group in groups:
             buffers, _, point = encode_group(group, point, point.lsn)
             raw += b"".join(buffers)
@@ -249,8 +250,14 @@ class JournalScript:
 
 
 _ACTIONS: Final = (
-    *(JournalScript.commit, JournalScript.write_directly, JournalScript.truncate),
-    *(JournalScript.reset, JournalScript.recreate, JournalScript.drop),
-    *(JournalScript.trim, JournalScript.clear, JournalScript.crash),
+    JournalScript.commit,
+    JournalScript.write_directly,
+    JournalScript.truncate,
+    JournalScript.reset,
+    JournalScript.recreate,
+    JournalScript.drop,
+    JournalScript.trim,
+    JournalScript.clear,
+    JournalScript.crash,
 )
 _WEIGHTS: Final = (12, 2, 3, 1, 1, 1, 2, 1, 2)

@@ -127,7 +127,8 @@ class LogScript:
         """Append encoded write groups, as a follower does when replicating."""
         log = self._opened()
         point = log.point(log.end_lsn)
-        raw, expected = b"", list[Record]()
+        raw = b""
+        expected = list[Record]()
         for _ in range(self._rng.choice((1, 1, 3))):
             group = [self._draft() for _ in range(self._rng.choice((1, 2, 3)))]
             synced_lsn = self._rng.choice((point.lsn, point.lsn, log.start_lsn))
@@ -316,8 +317,17 @@ class LogScript:
 
 
 _ACTIONS: Final = (
-    *(LogScript.append, LogScript.sync, LogScript.reserve, LogScript.look_up),
-    *(LogScript.lose_sidecar, LogScript.drop, LogScript.close, LogScript.kill),
-    *(LogScript.cut_power, LogScript.copy, LogScript.truncate, LogScript.reset),
+    LogScript.append,
+    LogScript.sync,
+    LogScript.reserve,
+    LogScript.look_up,
+    LogScript.lose_sidecar,
+    LogScript.drop,
+    LogScript.close,
+    LogScript.kill,
+    LogScript.cut_power,
+    LogScript.copy,
+    LogScript.truncate,
+    LogScript.reset,
 )
 _WEIGHTS: Final = (16, 9, 2, 2, 1, 2, 2, 2, 1, 5, 3, 1)

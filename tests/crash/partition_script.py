@@ -182,7 +182,8 @@ class PartitionScript:
             clock=self._clock, disk=self._disk, threads=self._threads, random=self._rng
         )
         self._disk.mkdir(DATA.partitions)
-        loop, is_journaled = CommitLoop(env, DiskCounters()), self._rng.random() < 0.8
+        loop = CommitLoop(env, DiskCounters())
+        is_journaled = self._rng.random() < 0.8
         loop.use(_replayed(self._disk).create(LOG), lambda: is_journaled)
         plan = OpenPartition(
             env=env,
@@ -210,7 +211,8 @@ class PartitionScript:
 
     def publish(self, partition: Partition) -> None:
         """Publish events with varied due times and occasional duplicates."""
-        rng, truth = self._rng, self._expected
+        rng = self._rng
+        truth = self._expected
         rows: list[Row] = []
         for _ in range(rng.choice((1, 1, 2, 6))):
             message_id = b"%d" % len(truth.sent)
@@ -333,8 +335,12 @@ def _replayed(disk: MemoryDisk) -> JournalKeeper:
 
 _Action = Callable[[PartitionScript, Partition], None]
 _ACTIONS: Final[tuple[_Action, ...]] = (
-    *(PartitionScript.publish, PartitionScript.settle, PartitionScript.retry),
-    *(PartitionScript.cancel, PartitionScript.move),
-    *(PartitionScript.create_group, PartitionScript.reset_group),
+    PartitionScript.publish,
+    PartitionScript.settle,
+    PartitionScript.retry,
+    PartitionScript.cancel,
+    PartitionScript.move,
+    PartitionScript.create_group,
+    PartitionScript.reset_group,
 )
 _WEIGHTS: Final = (10, 5, 2, 3, 3, 2, 1)

@@ -15,8 +15,15 @@ from tests.crash.images import flipped, states
 #: Calls that change the possible crash states. File creation is detected separately.
 _CHANGES: Final = frozenset(
     {
-        *("mkdir", "rename", "unlink", "rmdir", "fsync_dir"),
-        *("pwrite", "allocate", "truncate", "fdatasync"),
+        "mkdir",
+        "rename",
+        "unlink",
+        "rmdir",
+        "fsync_dir",
+        "pwrite",
+        "allocate",
+        "truncate",
+        "fdatasync",
     }
 )
 

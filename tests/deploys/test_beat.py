@@ -138,8 +138,12 @@ class Site:
 
     def __init__(self, kind, url, name, rng, seed):
         self.seed = seed
-        self.kind, self.url, self.name, self.rng = kind, url, name, rng
-        self.processes, self.last = [], []
+        self.kind = kind
+        self.url = url
+        self.name = name
+        self.rng = rng
+        self.processes = []
+        self.last = []
         self.now = self.killed_in = None
         self.sent = Counter()
 
@@ -197,7 +201,8 @@ class Site:
 
 @pytest.mark.parametrize("seed", seeds(8))
 def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
-    rng, sends = Random(seed), 0
+    rng = Random(seed)
+    sends = 0
     # Before 5.5.2, Celery's own crontab is wrong around a change of the clocks.
     phases = deploys(rng, None if celery.VERSION >= (5, 5, 2) else _ORDINARY_TIME)
     applications = {"shop": phases}
@@ -213,7 +218,8 @@ def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
                 for phase in its_phases:
                     theirs.run(phase)
                     ours.run(phase)
-                    extra, missing = ours.sent - theirs.sent, theirs.sent - ours.sent
+                    extra = ours.sent - theirs.sent
+                    missing = theirs.sent - ours.sent
                     assert ours.sent == theirs.sent, f"{extra=} {missing=}\n{phase}"
                 sends += theirs.sent.total()
         finally:

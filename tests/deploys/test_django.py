@@ -51,7 +51,9 @@ def declared(releases):
     """The model: each name as the last release that has it defines it."""
     return {
         f"shop.{name}": (
-            *(f"{JOBS}.{one.task}", [one.argument], f"shop.{one.queue}"),
+            f"{JOBS}.{one.task}",
+            [one.argument],
+            f"shop.{one.queue}",
             one.options.get("every") or (one.options["cron"], release.zone),
             one.options["overlap"],
         )
@@ -68,7 +70,10 @@ def definition(schedule):
 
 @pytest.mark.parametrize("seed", seeds(4))
 def test_the_schedules_are_those_of_the_living_workers(chronos_node, start, seed):
-    rng, workers, expected, before = Random(seed), {}, {}, {}
+    rng = Random(seed)
+    workers = {}
+    expected = {}
+    before = {}
     with connect(chronos_node.address) as db:
         for phase in deploys(rng):
             workers = {one.number: workers.get(one.number) or start(one) for one in phase.releases}

@@ -31,7 +31,8 @@ class Model:
             self.since = now
         if (entry._replace(task=""), zone) != (self.entry._replace(task=""), self.zone):
             self.edited = now
-        self.entry, self.zone = entry, zone
+        self.entry = entry
+        self.zone = zone
 
     def runs(self, start, end):
         for time in sorted(self.times(start, end)):
@@ -46,7 +47,8 @@ class Model:
         timing = self.entry.timing
         if isinstance(timing, int):
             return range(self.since + timing, end, timing)
-        rule, zone = crontab(*timing), ZoneInfo(self.zone)
+        rule = crontab(*timing)
+        zone = ZoneInfo(self.zone)
         grid = [dt.datetime.fromtimestamp(one, zone) for one in range(start // 600 * 600, end, 600)]
         if any(field.startswith("*") for field in timing):  # It keeps its pace.
             found = [one for one in grid if one.minute in rule.minute and one.hour in rule.hour]
@@ -72,7 +74,9 @@ async def deploy(db, release, models, now):
 
 @pytest.mark.parametrize("seed", seeds(10))
 async def test_the_runs_are_those_of_the_model(autojump_clock, seed):  # noqa: ARG001
-    rng, models, expected = Random(seed), {}, []
+    rng = Random(seed)
+    models = {}
+    expected = []
     phases = deploys(rng)
     async with Broker(phases[0].start) as broker, broker.connect() as db:
         for topic in (*QUEUES, "campaigns"):

@@ -66,7 +66,8 @@ def progress(console: Console, targets: int, seconds: float) -> Iterator[Callabl
     columns = (TextColumn("{task.description:20}"), BarColumn(), TimeElapsedColumn(), text)
     with Progress(*columns, console=console) as bars:
         whole = bars.add_task("all", total=targets * seconds, state="")
-        tasks, gone = {}, dict[str, float]()
+        tasks = {}
+        gone = dict[str, float]()
 
         def note(report: Report) -> None:
             name = report.target

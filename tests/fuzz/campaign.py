@@ -69,7 +69,9 @@ def fuzz(
 
     Return the final reports.
     """
-    waiting, running, done = list(names), dict[Connection, _Worker](), list[Report]()
+    waiting = list(names)
+    running = dict[Connection, _Worker]()
+    done = list[Report]()
     with tempfile.TemporaryDirectory(prefix="chronos-fuzz-") as scratch:
         try:
             while waiting or running:
@@ -122,7 +124,8 @@ def _poll_reports(running: dict[Connection, _Worker]) -> Iterator[Report]:
 def _failure_report(worker: _Worker, why: str) -> Report:
     raw = worker.trying.read_bytes() if worker.trying.exists() else bytes(8)
     data = raw[8 : 8 + int.from_bytes(raw[:8], "little")]
-    last, found = worker.last, Found(why, data, why)
+    last = worker.last
+    found = Found(why, data, why)
     return Report(
         worker.target,
         last.seconds,

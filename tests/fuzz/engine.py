@@ -131,7 +131,8 @@ def replay(target: Target, data: bytes) -> None:
 
 def smallest(target: Target, corpus: Iterable[bytes]) -> list[bytes]:
     """Return a subset of `corpus` with the same coverage, preferring short inputs."""
-    judge, kept = Fuzzer(target, 0), []
+    judge = Fuzzer(target, 0)
+    kept = []
     for data in sorted(corpus, key=len):
         new = judge._ways_of(data) - judge._ways
         if new:

@@ -106,5 +106,6 @@ class Mutator:
 
     def _overwrite_word(self, data: bytearray) -> None:
         if self._words:
-            word, at = self._random.choice(self._words), self._place(data)
+            word = self._random.choice(self._words)
+            at = self._place(data)
             data[at : at + len(word)] = word

@@ -25,16 +25,42 @@ SPEC = m.ScheduleSpec("orders", b"payload", b"key", b"\x81\xa1k\x01", TIMETABLE,
 SCHEDULE = m.Schedule("nightly", SPEC, False, 7, 1_900_000_000_000, None)
 TOPIC = m.TopicInfo("orders", 2, {"max_attempts": 5}, ["", "n2:9000"], 1_900_000_000_000)
 WEBHOOK = m.Webhook(
-    *("orders", "hook", "https://app.example/due", "shared", 16, None, 1000, 20, 10, 20, "ann"),
-    *(5, 6, None, m.WebhookStatus("down", "HTTP 503", "n1", 1, 2, 3, 5, 6, "HTTP 503")),
+    "orders",
+    "hook",
+    "https://app.example/due",
+    "shared",
+    16,
+    None,
+    1000,
+    20,
+    10,
+    20,
+    "ann",
+    5,
+    6,
+    None,
+    m.WebhookStatus("down", "HTTP 503", "n1", 1, 2, 3, 5, 6, "HTTP 503"),
 )
 GROUP = m.GroupInfo(
-    *("orders", "billing", "ordered", 1_900_000_000_000, 3),
+    "orders",
+    "billing",
+    "ordered",
+    1_900_000_000_000,
+    3,
     [m.GroupPartition(0, 5, 9, 4, 12, 1, 0, 0)],
     [m.GroupMember(1, "me", [0, 1], 256, 4)],
 )
 STATS = m.NodeStats(
-    *("node", "cluster", "0.1.0", 0, 9, 1, 0, 4096, 2**40, [1, 3, 10]),
+    "node",
+    "cluster",
+    "0.1.0",
+    0,
+    9,
+    1,
+    0,
+    4096,
+    2**40,
+    [1, 3, 10],
     [m.TopicStats("orders", 2, 9, 8, 8, 7, 1, 0, 1, 0, 4096, [8, 0, 0, 0], [1, 0])],
 )
 COPY = m.CopyState("n1", True, False, 0)

@@ -72,8 +72,10 @@ def unordered(self: EventBatch, indices: Sequence[int]) -> EventBatch:
     return SELECT(self, sorted(indices))
 
 
-LENGTH_ERROR, NEXT_FRAME = FrameDecoder._length_error, FrameDecoder.next_frame
-DECODE, SELECT = codec.decode, EventBatch.select
+LENGTH_ERROR = FrameDecoder._length_error
+NEXT_FRAME = FrameDecoder.next_frame
+DECODE = codec.decode
+SELECT = EventBatch.select
 
 
 @pytest.mark.slow

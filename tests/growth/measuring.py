@@ -79,7 +79,8 @@ def cpu_time():
 
 
 async def _costs(row, count, meter):
-    costs, clock = {}, trio.lowlevel.current_clock()
+    costs = {}
+    clock = trio.lowlevel.current_clock()
     async with internet() as net, broker(clock, start=False, **ALLOW) as node:
         net.attach(node)
         require_login(node)

@@ -204,7 +204,8 @@ async def webhooks(node, db, count):
 async def users(node, db, count):
     """Each user is connected while the others are added and removed."""
     yield SETUP
-    tokens, clients = {}, []
+    tokens = {}
+    clients = []
     for name in [f"u{n}" for n in range(count)]:
         tokens[name] = (await db.auth.create_user(name, ["publish:t"])).token
         clients.append(await _raw(node, tokens[name]))

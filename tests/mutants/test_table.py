@@ -72,6 +72,7 @@ def test_a_trial_catches_its_mutant_without_changing_the_checkout(
     before = (ROOT / mutant.file).read_text()
     copy_of(ROOT, tmp_path)
     trial = try_mutant(tmp_path, mutant)
-    assert (trial.verdict, trial.by.partition("::")[0]) == (Verdict.CAUGHT, mutant.check)
+    assert trial.verdict == Verdict.CAUGHT
+    assert trial.by.partition("::")[0] == mutant.check
     assert try_control(tmp_path, mutant.selection).verdict is Verdict.SURVIVED
     assert (ROOT / mutant.file).read_text() == before

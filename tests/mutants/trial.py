@@ -23,8 +23,13 @@ from tests.mutants.table import PRODUCT, ROOT, Mutant
 
 #: Use fixed examples, skip shrinking and stop at the first failure.
 PYTEST = (
-    *("-m", "pytest", "-x", "-q", "-rfE", "-p", "no:cacheprovider"),
-    *("-p", "tests.mutants.plugin", "--hypothesis-seed=0"),
+    *("-m", "pytest"),
+    "-x",
+    "-q",
+    "-rfE",
+    *("-p", "no:cacheprovider"),
+    *("-p", "tests.mutants.plugin"),
+    "--hypothesis-seed=0",
 )
 #: The time limit on unmodified code, where a check runs to completion.
 CONTROL_BUDGET_S = 120
@@ -114,7 +119,8 @@ def _check(tree: Path, selection: tuple[str, ...], budget_s: float) -> Trial:
         output, _ = process.communicate(timeout=budget_s)
         verdict = verdict_of(process.returncode)
     except subprocess.TimeoutExpired:
-        output, verdict = "", Verdict.TOO_SLOW
+        output = ""
+        verdict = Verdict.TOO_SLOW
     finally:
         # Also kill any processes that the tests started.
         with suppress(ProcessLookupError):

@@ -86,7 +86,8 @@ class Cables:
         scope: trio.CancelScope,
     ) -> None:
         """Copy one direction of a connection, and close both once its EOF can be delivered."""
-        (sender, from_stream), (receiver, to_stream) = source, target
+        (sender, from_stream) = source
+        (receiver, to_stream) = target
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             while data := await from_stream.receive_some(_READ_BYTES):
                 await self.passage(sender, receiver)

@@ -191,7 +191,8 @@ class Cluster:
 
     def _node_options(self, node: ClusterNode) -> tuple[str, ...]:
         return (
-            *("--node-id", node.name, "--cluster-name", CLUSTER),
+            *("--node-id", node.name),
+            *("--cluster-name", CLUSTER),
             *("--peer-listen", f"127.0.0.1:{node.peer_port}"),
             *("--peer-advertise", node.peer_address),
             *("--cluster-secret-file", str(self._secret)),

@@ -24,7 +24,10 @@ _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _NO_LOG_FLUSH: Final = 2
 _IMAGE_BYTES: Final = 4 * 1024**3
 _FAKETIME: Final = (
-    *("/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/local/lib"),
+    "/usr/lib/x86_64-linux-gnu",
+    "/usr/lib/aarch64-linux-gnu",
+    "/usr/lib64",
+    "/usr/local/lib",
 )
 _numbers: Final = count(os.getpid() % 200)
 
@@ -117,7 +120,8 @@ class Namespace:
         self.name = f"chronos-{os.getpid()}-{number}"
         self._cable = f"chr{os.getpid() % 100_000}n{number % 100}"
         net = f"10.213.{number % 250}"
-        self._ours, self.address = f"{net}.1", f"{net}.2"
+        self._ours = f"{net}.1"
+        self.address = f"{net}.2"
 
     @staticmethod
     def missing() -> str | None:
@@ -180,8 +184,11 @@ class FakeClock:
     def wrapper(self) -> tuple[str, ...]:
         """The command prefix that runs a program with this clock."""
         return (
-            *("env", f"LD_PRELOAD={_library()}", f"FAKETIME_TIMESTAMP_FILE={self._file}"),
-            *("FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"),
+            "env",
+            f"LD_PRELOAD={_library()}",
+            f"FAKETIME_TIMESTAMP_FILE={self._file}",
+            "FAKETIME_NO_CACHE=1",
+            "FAKETIME_DONT_FAKE_MONOTONIC=1",
             # Otherwise timed waits return at once, and threads spin for the GIL.
             "FAKETIME_FORCE_MONOTONIC_FIX=0",
         )

@@ -83,7 +83,10 @@ async def _disturb(cluster, rounds, on_fault):
 
 
 def _count(published, fleet):
-    starts, surviving, lanes, ended = Counter(), Counter(), defaultdict(list), set()
+    starts = Counter()
+    surviving = Counter()
+    lanes = defaultdict(list)
+    ended = set()
     for worker in fleet:
         began = {}
         for line in worker.output.splitlines():
@@ -109,7 +112,9 @@ def _count(published, fleet):
 async def run_jobs(directory, size, rounds, longest_s, *, kills_workers=False):
     """Run jobs through `rounds` rolling restarts and as many kills, and count the outcomes."""
     (directory / "app.py").write_text(APPLICATION)
-    published, fleet, stop = set(), [], trio.Event()
+    published = set()
+    fleet = []
+    stop = trio.Event()
     cluster = Cluster(directory, ("--http", "off"))
     async with (
         cluster.running(),

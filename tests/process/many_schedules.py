@@ -53,11 +53,9 @@ async def _put_cost(db: Client, cluster: Cluster, first: int, at_s: int) -> tupl
 
 async def run(directory: Path, count: int) -> bool:
     """Print the figures, and return whether all is well."""
-    cluster, due, later_s = (
-        Cluster(directory, ("--http", "off", "--log-level", "info")),
-        count // 10,
-        int(time.time() + 7200),
-    )
+    cluster = Cluster(directory, ("--http", "off", "--log-level", "info"))
+    due = count // 10
+    later_s = int(time.time() + 7200)
     async with cluster.running(), connect(cluster.servers, timeout=60) as db:
         await db.create_topic("digests", partitions=6, replication=3)
         await _put(db, range(1000), later_s)
@@ -71,7 +69,9 @@ async def run(directory: Path, count: int) -> bool:
         last = await _put_cost(db, cluster, count, later_s)
         lost = sum(path.read_bytes()[at:].count(b"lost its lease") for path, at in logs.items())
         print(f"{rate:,.0f} concurrent puts per second; {lost} leases lost")
-        leader, ids, lateness = (await db.cluster.status()).leader, set[str](), list[int]()
+        leader = (await db.cluster.status()).leader
+        ids = set[str]()
+        lateness = list[int]()
         async with db.consume("digests", group="g", mode="shared", credits=due) as events:
             await trio.sleep(due_s - 2.5 + due / 50_000 - time.time())  # During its round.
             await cluster.kill(leader)

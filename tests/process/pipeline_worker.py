@@ -21,7 +21,8 @@ def history(path: Path) -> AbstractContextManager[Recorder]:
 
 
 async def _work(servers: str, recorder: Recorder, name: str) -> None:
-    worker, numbers = Worker(), count()
+    worker = Worker()
+    numbers = count()
 
     def register(stage: str) -> None:
         @worker.handler(stage, group=pipeline.GROUP, concurrency=8)

@@ -57,7 +57,8 @@ class CableProcess:
 
 
 async def _serve_commands() -> None:
-    cables, orders = Cables(), b""
+    cables = Cables()
+    orders = b""
     async with trio.open_nursery() as nursery:
         async for some in trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())):
             *lines, orders = (orders + some).split(b"\n")

@@ -170,7 +170,8 @@ class RollingUpgrade(Load):
         self, name: str, version: Version, step: str, *, kill: bool
     ) -> AsyncIterator[None]:
         """Stop a node, run the block, start `version`, and wait until all replicas are in sync."""
-        process, saw = self.cluster[name].process, self.world.recorder.saw
+        process = self.cluster[name].process
+        saw = self.world.recorder.saw
         step += " after kill -9" if kill else ""
         click.echo(f"{name}: {step}")
         saw("fault", {"what": step, "on": True})
@@ -214,7 +215,8 @@ async def upgrade_standalone(released: Version, directory: Path) -> None:
     async with NodeProcess(directory / "standalone", directory / "standalone.log") as node:
         for number, (version, options) in enumerate(lives):
             await node.kill()
-            node.wrapper, node.options = version, ("--http", "off", *options)
+            node.wrapper = version
+            node.options = ("--http", "off", *options)
             await node.start(_STEP_TIMEOUT_S)
             async with connect(node.address, timeout=60) as db:
                 await _continue_life(db, number)

@@ -74,7 +74,8 @@ class SocketApi(Api):
 class ProcessWorld(World):
     def __init__(self, directory, hook_port):
         clock = trio.lowlevel.current_clock()
-        self._http, self._kafka = free_port(), free_port()
+        self._http = free_port()
+        self._kafka = free_port()
         options = (
             f"--http {HOST}:{self._http} --kafka-listen {HOST}:{self._kafka} --idle-timeout 1d"
             f" --webhook-allow http://{HOST}:{hook_port} --webhook-allow-net {HOST}/32"
@@ -106,7 +107,8 @@ class ProcessWorld(World):
             await trio.sleep(0.7)
 
     async def restart(self, how, _partition):
-        node, backup = self.node, str(self.node.data_dir.with_name("backup"))
+        node = self.node
+        backup = str(self.node.data_dir.with_name("backup"))
         if how == "restore":
             assert (await chronos("backup", "create", backup, node=node)).code == 0
         await (node.stop() if how == "stop" else node.kill())

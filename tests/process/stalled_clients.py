@@ -40,7 +40,8 @@ def dial(port):
 
 
 def native(port, *messages):
-    client, session = dial(port), Session(Role.CLIENT)
+    client = dial(port)
+    session = Session(Role.CLIENT)
     client.sendall(session.send(m.Hello(PROTOCOL_VERSION, "stalled", None)))
     while session.next_message() is None:
         session.receive_data(client.recv(4096))
@@ -66,7 +67,8 @@ def stall(kind, number, ports):
         return client
     if kind == "fetch":
         return fetch(kafka)
-    client, head = dial(http), "HTTP/1.1\r\nHost: localhost\r\n"
+    client = dial(http)
+    head = "HTTP/1.1\r\nHost: localhost\r\n"
     if kind == "page":
         text = f"GET /api/v1/topics/later/events?limit=1000 {head}\r\n"
     else:
@@ -120,7 +122,9 @@ def main():
     options = parser.parse_args()
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
-    ports, delays, stop = [free_port() for _ in range(3)], [], threading.Event()
+    ports = [free_port() for _ in range(3)]
+    delays = []
+    stop = threading.Event()
     address = f"127.0.0.1:{ports[0]}"
     with ExitStack() as stack:
         node = start(stack, ports, options.memory)

@@ -24,7 +24,8 @@ async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
             for _ in range(3):
                 await (await anext(events)).nack(reason="no such account")
             busy = await chronos("group", "delete", "orders", "billing", "--yes", node=node)
-            assert (busy.code, busy.err.count("\n")) == (5, 1)
+            assert busy.code == 5
+            assert busy.err.count("\n") == 1
         with trio.fail_after(10):
             while len([x async for x in db.dlq.list("orders")]) < 3:  # noqa: ASYNC110 - another process
                 await trio.sleep(0.01)

@@ -27,7 +27,8 @@ async def publish_some(db, acked):
 
 
 async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults):
-    node, acked = await start_node("--async-fsync", wrapper=faults.wrapper("node")), []
+    node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
+    acked = []
     async with client(node) as db, trio.open_nursery() as nursery:
         await publish_some(db, [])
         faults.set("node", 3600)
@@ -65,7 +66,8 @@ async def test_a_forbidden_call_is_logged_once_and_a_thread_takes_over(start_nod
 
 async def test_without_the_setting_a_node_answers_while_writes_block(start_node, faults):
     """They do on a frozen file system."""
-    node, acked = await start_node(wrapper=faults.wrapper("node")), []
+    node = await start_node(wrapper=faults.wrapper("node"))
+    acked = []
     async with client(node) as db, trio.open_nursery() as nursery:
         await publish_some(db, [])
         faults.fail("node", "frozen", 1)
@@ -81,7 +83,8 @@ async def test_without_the_setting_a_node_answers_while_writes_block(start_node,
 async def test_a_thread_commits_to_a_slow_disk_under_libfaketime(start_node, faults, tmp_path):
     faults.set("node", 0.002)
     wrapper = FakeClock(tmp_path / "clock").wrapper + faults.wrapper("node")
-    node, acked = await start_node(wrapper=wrapper), []
+    node = await start_node(wrapper=wrapper)
+    acked = []
     async with client(node) as db:
         await publish_some(db, acked)
     assert len(acked) == 30

@@ -31,7 +31,9 @@ class Terminal:
     """Runs `chronos` commands against a node, and keeps their output."""
 
     def __init__(self, node, capsys, monkeypatch):
-        self.node, self.capsys, self.monkeypatch = node, capsys, monkeypatch
+        self.node = node
+        self.capsys = capsys
+        self.monkeypatch = monkeypatch
         self.outputs = []
 
     def __call__(self, command, token=ADMIN, code=0):
@@ -83,7 +85,8 @@ def check_metrics(address, token):
 async def test_users_survive_a_restore_and_no_token_leaks(tmp_path, capsys, monkeypatch, workers):
     (tmp_path / "admin.token").write_text(f"{ADMIN}\n")
     flags = ("--admin-token-file", str(tmp_path / "admin.token"), "--log-level", "debug")
-    home, thread = tmp_path / "home", trio.to_thread.run_sync
+    home = tmp_path / "home"
+    thread = trio.to_thread.run_sync
     home.mkdir()
     async with Workers(home) as node:
         node.ask_for(workers)

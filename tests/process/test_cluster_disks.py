@@ -26,7 +26,8 @@ from tests.support.waiting import until
 @pytest.mark.soak
 async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) -> None:
     """A former leader with a corrupt log restarts, and every event is delivered once."""
-    cluster, tally = Cluster(tmp_path, ("--http", "off")), Ledger()
+    cluster = Cluster(tmp_path, ("--http", "off"))
+    tally = Ledger()
     async with cluster.running():
         async with connect(cluster.servers, timeout=30) as db:
             await db.create_topic(TOPIC)
@@ -51,7 +52,9 @@ async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) 
             await publish(db, tally, events(10, now_ms(), "after"))
             await consume_all(db, tally, timeout_s=60)
         await until(lambda: cluster.level(TOPIC), 60)
-        assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
+        assert tally.altered == 0
+        assert tally.early == 0
+        assert tally.after_ack == 0
 
 
 @pytest.mark.soak
@@ -87,7 +90,9 @@ async def test_a_node_with_a_full_disk_gives_up_leadership(tmp_path: Path) -> No
                 await until(may_lead, 60)
                 await until(lambda: cluster.level(TOPIC), 60)
                 await consume_all(db, tally, timeout_s=60)
-        assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
+        assert tally.altered == 0
+        assert tally.early == 0
+        assert tally.after_ack == 0
         assert len(tally.published) == len(tally.expected)
 
 

@@ -13,7 +13,9 @@ from tests.process.harness import free_port
 
 async def test_a_cut_link_holds_data_until_it_is_restored() -> None:
     """No data is lost, and the opposite direction keeps working."""
-    cables, port, listen = Cables(), free_port(), free_port()
+    cables = Cables()
+    port = free_port()
+    listen = free_port()
     hello = _hello("n1")
 
     async def echo(stream: trio.SocketStream) -> None:

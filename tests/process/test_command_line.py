@@ -54,7 +54,8 @@ async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: P
 
     assert await node.stop() == 0
     verified = await chronos("log", "verify", str(node.data_dir))
-    assert (verified.code, verified.out.count("\nok\n")) == (0, 2)
+    assert verified.code == 0
+    assert verified.out.count("\nok\n") == 2
     log = min(node.data_dir.glob("partitions/*"))
     dumped = await chronos("--json", "log", "dump", str(log))
     kinds = {json.loads(line)["kind"] for line in dumped.out.splitlines()}
@@ -115,7 +116,8 @@ async def test_pending_list_output_can_be_piped_to_publish(start_node: StartNode
     copied = await chronos("publish", "copies", "--file", "-", node=node, stdin=listed.out)
     assert copied.code == 0, copied.err
     again = await chronos("pending", "list", "copies", "--json", node=node)
-    row, copy = json.loads(listed.out), json.loads(again.out)
+    row = json.loads(listed.out)
+    copy = json.loads(again.out)
     for name in ("message_id", "schedule_ts", "key", "payload"):
         assert copy[name] == row[name]
 

@@ -27,7 +27,8 @@ from tests.process.harness import (
 
 async def filled(start_node: StartNode) -> tuple[NodeProcess, Ledger, Path]:
     """Publish 40 events and kill the node. Return the node, the ledger and the only segment."""
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node) as db:
         for n in range(4):
             await publish(db, tally, events(10, now_ms(), f"batch-{n}"))
@@ -79,7 +80,8 @@ async def test_a_torn_tail_is_truncated_and_reported(start_node: StartNode) -> N
     segment.write_bytes(torn)
 
     verified = await chronos("--json", "log", "verify", str(node.data_dir))
-    assert (verified.code, json.loads(verified.out)["torn_bytes"]) == (0, 77)
+    assert verified.code == 0
+    assert json.loads(verified.out)["torn_bytes"] == 77
     await node.start()
     assert "77 torn bytes" in node.log_text()
     async with client(node) as db:
@@ -107,7 +109,8 @@ async def test_a_missing_segment_prevents_startup(start_node: StartNode) -> None
 async def test_a_corrupt_journal_stops_the_start_until_the_loss_is_accepted(
     start_node: StartNode,
 ) -> None:
-    node, before = await start_node(), Ledger()
+    node = await start_node()
+    before = Ledger()
     async with client(node) as db:
         for n in range(3):
             await publish(db, before, events(10, now_ms(), f"batch-{n}"))

@@ -214,7 +214,8 @@ def test_from_a_failure_to_its_traceback_then_pause_retry_and_resume(page, site)
         assert (outcome.next_ts or 0) <= now_ms()
         act(page, "Resume", "Resume 1 group?", "Resumed 1 group")
         event = next(iter(events))
-        assert (event.message_id, event.attempt) == ("welcome", 2)
+        assert event.message_id == "welcome"
+        assert event.attempt == 2
         event.ack()
     page.goto("#/event?topic=letters&id=welcome")
     see(page, "The group has handled it")
@@ -440,7 +441,9 @@ def test_create_a_topic_change_a_setting_and_publish(page, site):
     fields = {"payload": payload, "headers": "to: a:b", "key": "k", "after": "1h"}
     submit(page, None, "Publish", "Event in made", **fields)
     [event] = site.db.pending("made", start=now_ms() + HOUR_MS // 2)
-    assert (event.payload, event.key, event.meta) == (payload.encode(), b"k", {"to": "a:b"})
+    assert event.payload == payload.encode()
+    assert event.key == b"k"
+    assert event.meta == {"to": "a:b"}
 
 
 @pytest.mark.soak
@@ -521,8 +524,10 @@ def test_create_a_fair_group_limit_it_and_withdraw_its_event(page, site):
     submit(page, "Change", "Save", "Updated tenants", concurrency="")
     page.locator("dialog").wait_for(state="detached")
     [group] = site.db.groups("jobs")
-    limits = group.controls.rate, group.controls.concurrency, group.controls.ack_timeout_ms
-    assert (group.mode, *limits) == ("fair", 2.5, None, 90_000)
+    assert group.mode == "fair"
+    assert group.controls.rate == 2.5
+    assert group.controls.concurrency is None
+    assert group.controls.ack_timeout_ms == 90_000
     site.db.publish("jobs", "", message_id="j")
     page.goto("#/event?topic=jobs&id=j")
     act(page, "Withdraw", "Withdraw 1 event?", "It was withdrawn")

@@ -64,9 +64,12 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
         assert len(tally.published) > 500
         assert await node.stop() == 0
         found = evidence(node)
-        assert (found.violations, found.unsettled) == ([], 0)
+        assert found.violations == []
+        assert found.unsettled == 0
         assert found.stored.keys() == tally.published.keys()
-        assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
+        assert tally.altered == 0
+        assert tally.early == 0
+        assert tally.after_ack == 0
 
 
 @pytest.mark.slow
@@ -75,14 +78,20 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     strace = shutil.which("strace")
     if strace is None:
         pytest.skip("strace is not installed")
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node):
         pass
     assert await node.stop() == 0
     # With -D the tracer runs as a child, so the started process is the node itself.
     node.wrapper = (
-        *(strace, "-D", "-f", "-qq", "-o", "/dev/null"),
-        *("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=60+"),
+        strace,
+        "-D",
+        "-f",
+        "-qq",
+        *("-o", "/dev/null"),
+        *("-e", "trace=fdatasync"),
+        *("-e", "inject=fdatasync:error=EIO:when=60+"),
     )
     await node.start()
     async with client(node, timeout_s=1) as db:

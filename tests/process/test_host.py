@@ -66,16 +66,20 @@ async def test_idle_connections_leave_descriptors_for_logs_and_monitoring(start_
 
 
 async def test_a_node_advertises_its_name_not_the_address_behind_it(start_node):
-    peer, listen = f"localhost:{free_port()}", f"localhost:{free_port()}"
+    peer = f"localhost:{free_port()}"
+    listen = f"localhost:{free_port()}"
     await start_node(
-        *("--node-id", "n1", "--initial-cluster", f"n1={peer}"),
-        *("--peer-listen", peer, "--listen", listen),
+        *("--node-id", "n1"),
+        *("--initial-cluster", f"n1={peer}"),
+        *("--peer-listen", peer),
+        *("--listen", listen),
     )
     async with connect(listen) as db:
         with trio.fail_after(30):
             while not (node := (await db.cluster.status()).nodes[0]).peer_address:  # noqa: ASYNC110
                 await trio.sleep(0.05)
-    assert (node.peer_address, node.address) == (peer, listen)
+    assert node.peer_address == peer
+    assert node.address == listen
 
 
 @pytest.mark.parametrize("command", [process._COMMAND, node_process._NODE], ids=["worker", "demo"])

@@ -69,7 +69,8 @@ async def test_the_readme_line_and_a_worker_need_only_curl(tmp_path, workers):
         payloads = ["a", "b", "bad", "c", 'd "receipt":"x" \\n $(y)']
         events = [{"payload": text, "after": 0.2, "meta": {"receipt": "z"}} for text in payloads]
         await http.post("/topics/orders/batch", json={"events": events})
-        script, url = ROOT / "docs/examples/curl_worker.sh", f"http://{node.http}/api/v1{GROUP}"
+        script = ROOT / "docs/examples/curl_worker.sh"
+        url = f"http://{node.http}/api/v1{GROUP}"
         command = [script, url, "sh", "-c", """grep -v '"bad"' >>done"""]
         options = {"cwd": tmp_path, "env": environment, "start_new_session": True}
         async with trio.open_nursery() as nursery:

@@ -20,7 +20,8 @@ async def test_a_hung_fsync_is_reported_everywhere(
 ) -> None:
     if reason := SyncDelay.missing():
         pytest.skip(reason)
-    delay, http = SyncDelay(tmp_path / "delay"), f"127.0.0.1:{free_port()}"
+    delay = SyncDelay(tmp_path / "delay")
+    http = f"127.0.0.1:{free_port()}"
     node = await start_node("--http", http, *options, wrapper=delay.wrapper("node"))
     async with client(node, timeout_s=60) as db:
         for _ in range(50):  # The journal is then in use.
@@ -39,6 +40,7 @@ async def test_a_hung_fsync_is_reported_everywhere(
             )
             assert float(waiting_s) >= 5
             status = await chronos("--server", node.address, "cluster", "status", "--check")
-            assert (status.code, "disk_stalled" in status.out) == (7, True)
+            assert status.code == 7
+            assert "disk_stalled" in status.out
             delay.set("node", 0)
         assert await http_get(http, "/ready") == (200, "READY")

@@ -20,7 +20,8 @@ from tests.process.harness import NodeProcess
 
 pytestmark = pytest.mark.slow
 
-AT, AT_MS = "2040-01-05T09:00:00Z", 2_209_366_800_000
+AT = "2040-01-05T09:00:00Z"
+AT_MS = 2_209_366_800_000
 #: One key for each of four partitions.
 KEYS = {partition_for(str(n).encode(), b"", 4): n for n in range(100)}.values()
 
@@ -67,9 +68,11 @@ def test_the_count_after_a_conflict_is_what_was_stored(chronos, policy, code) ->
     chronos(f"publish A p --id 7 --at {AT}")
     text = lines({"id": n} for n in range(1, 1001))
     out, err = chronos(f"publish A --file file --json --on-error {policy}", text, code)
-    counts, ids = json.loads(out), {int(event["message_id"]) for event in stored(chronos)}
+    counts = json.loads(out)
+    ids = {int(event["message_id"]) for event in stored(chronos)}
     assert "line 500: " in err
-    assert (counts["published"], counts["duplicates"]) == (len(ids) - 1, 1)
+    assert counts["published"] == len(ids) - 1
+    assert counts["duplicates"] == 1
     assert ids >= set(range(1, 1001 if policy == "skip" else 500))
 
 
@@ -81,7 +84,8 @@ async def test_a_failed_publish_many_lists_the_stored_events(address) -> None:
         with pytest.raises(Conflict) as caught:
             await db.publish_many("many", events)
         found = sorted([int(event.message_id) async for event in db.replay("many")])[1:]
-    assert (caught.value.details["stored"], caught.value.details["unknown"]) == (found, [])
+    assert caught.value.details["stored"] == found
+    assert caught.value.details["unknown"] == []
     assert caught.value.message.startswith(f"{len(found)} of 20 events were stored")
 
 

@@ -27,7 +27,8 @@ async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
 @pytest.mark.soak
 async def test_more_partitions_than_descriptors_are_served(start_node: StartNode) -> None:
     """All are written, replayed from the journal after a kill, read and acked."""
-    partitions, limit = 150, 128
+    partitions = 150
+    limit = 128
     node = await start_node()
     resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (limit, limit))
     keys = [key_of(partition, partitions) for partition in range(partitions)]

@@ -70,7 +70,8 @@ async def test_without_plyvel_a_node_says_what_to_install(tmp_path, monkeypatch)
 
 
 def test_only_an_unsupported_full_fsync_falls_back(tmp_path, monkeypatch):
-    codes, fallbacks = [errno.ENOTSUP, errno.EIO], []
+    codes = [errno.ENOTSUP, errno.EIO]
+    fallbacks = []
 
     def fail(*_):
         raise OSError(codes.pop(0), "F_FULLFSYNC")

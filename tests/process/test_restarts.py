@@ -28,14 +28,17 @@ PUNCTUAL_MS = 500
 def assert_kept(tally: Ledger) -> None:
     """Assert that every event was delivered unaltered and not early."""
     assert tally.complete
-    assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
+    assert tally.altered == 0
+    assert tally.early == 0
+    assert tally.after_ack == 0
 
 
 @pytest.mark.slow
 async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
     start_node: StartNode,
 ) -> None:
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node) as db:
         await publish(db, tally, events(20, now_ms(), "unwatched"))
         await publish(db, tally, events(20, now_ms() + 300, "asleep"))
@@ -49,7 +52,8 @@ async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
 
 @pytest.mark.slow
 async def test_a_second_kill_during_recovery_loses_nothing(start_node: StartNode) -> None:
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node) as db:
         await publish(db, tally, events(200, now_ms()))
     await node.kill()
@@ -75,7 +79,8 @@ def tally_due(tally: Ledger) -> int:
 @pytest.mark.parametrize("restarts", [2, soak(20)])
 async def test_pending_events_survive_restarts(start_node: StartNode, restarts: int) -> None:
     """After alternating clean stops and kills, pending events fire once and on time."""
-    node, tally = await start_node("--checkpoint-interval", "100ms"), Ledger()
+    node = await start_node("--checkpoint-interval", "100ms")
+    tally = Ledger()
     first_ms = now_ms()
     async with client(node) as db:
         for n in range(240):
@@ -99,14 +104,16 @@ async def test_pending_events_survive_restarts(start_node: StartNode, restarts: 
     assert delivered == [first_ms + n * 500 for n in range(len(delivered))]
     assert await node.stop() == 0
     found = evidence(node)
-    assert (found.events, found.violations) == (240, [])
+    assert found.events == 240
+    assert found.violations == []
     assert found.fired >= len(delivered)
 
 
 @pytest.mark.soak
 async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
     """Deduplication, cursors and timers are the same after the LevelDB directory is deleted."""
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     batch = events(50, now_ms())
     async with client(node) as db:
         await publish(db, tally, batch)
@@ -126,7 +133,8 @@ async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
 @pytest.mark.slow
 async def test_corrupt_views_are_rebuilt(start_node: StartNode) -> None:
     """The node logs the rebuild and loses no events."""
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node) as db:
         await publish(db, tally, events(50, now_ms()))
         await consume_all(db, tally)

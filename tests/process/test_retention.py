@@ -16,8 +16,11 @@ from tests.support.waiting import until
 FAR = 6000
 #: Settings that make retention delete segments right after startup.
 SETTINGS = (
-    *("--segment-bytes", "1MB", "--dedup-window", "1s", "--retention", "1s"),
-    *("--clock-trust-after", "0s", "--log-level", "info"),
+    *("--segment-bytes", "1MB"),
+    *("--dedup-window", "1s"),
+    *("--retention", "1s"),
+    *("--clock-trust-after", "0s"),
+    *("--log-level", "info"),
 )
 KILLS = 4
 
@@ -44,7 +47,8 @@ async def check(node: NodeProcess) -> None:
         for n in range(0, FAR, 500):
             stored = await db.get(TOPIC, f"far-{n}")
             assert stored is not None
-            assert (stored.state, stored.payload) == ("pending", found[f"far-{n}"])
+            assert stored.state == "pending"
+            assert stored.payload == found[f"far-{n}"]
 
 
 @pytest.mark.soak

@@ -74,7 +74,8 @@ def test_names_are_completed(node, capsys, monkeypatch, line, offered):
     monkeypatch.setenv("COMP_CWORD", str(words.count(" ")))
     assert run([]) == 0
     out, err = capsys.readouterr()
-    assert (out.replace("plain,", "").split(), err) == (offered.split(), "")
+    assert out.replace("plain,", "").split() == offered.split()
+    assert err == ""
 
 
 def test_an_import_advises_the_shell(node, capsys, tmp_path):

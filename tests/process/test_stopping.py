@@ -31,7 +31,8 @@ async def test_a_stop_under_load_loses_nothing(
     start_node: StartNode, number: signal.Signals
 ) -> None:
     """The node exits with 0 within 10 s, and every acknowledged event is in the log once."""
-    node, tally = await start_node(), Ledger()
+    node = await start_node()
+    tally = Ledger()
     async with client(node, timeout_s=3) as db, trio.open_nursery() as nursery:
         for name in ("left", "right"):
             nursery.start_soon(publish_until_refused, db, tally, name)
@@ -44,7 +45,9 @@ async def test_a_stop_under_load_loses_nothing(
     assert len(tally.published) > 100
     assert tally.published.keys() <= found.stored.keys()
     assert found.stored.keys() <= tally.expected.keys()
-    assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
+    assert tally.altered == 0
+    assert tally.early == 0
+    assert tally.after_ack == 0
     assert found.events - found.unsettled >= len(tally.acked)
 
 
@@ -118,7 +121,8 @@ def test_a_signal_while_the_event_loop_closes_is_ignored() -> None:
         [sys.executable, "-c", _ASKED_LATE], capture_output=True, text=True, timeout=20, check=False
     )
     assert "closed" in ended.stdout
-    assert (ended.returncode, ended.stderr) == (0, "")
+    assert ended.returncode == 0
+    assert ended.stderr == ""
 
 
 @pytest.mark.slow

@@ -49,7 +49,8 @@ async def test_an_operator_stops_a_retry(start_node):
         await db.publish(TOPIC, b"", message_id="a")
         await (await anext(events)).nack("1h")
         stopped = await chronos("pending", "cancel", TOPIC, "a", "--retries", node=node)
-        assert (stopped.code, stopped.out) == (0, "a: partly cancelled\n")
+        assert stopped.code == 0
+        assert stopped.out == "a: partly cancelled\n"
         assert (await db.story(TOPIC, "a")).of("g").state == "withdrawn"
 
 

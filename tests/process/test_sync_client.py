@@ -335,7 +335,8 @@ async def test_patching_a_public_method_of_the_class_intercepts_it(server):
             assert inspect.getattr_static(db, name) is vars(SyncClient)[name]
         with mock.patch.object(SyncClient, "publish") as publish:
             db.publish("t", b"", message_id="a")
-        assert (publish.call_count, db.get("t", "a")) == (1, None)
+        assert publish.call_count == 1
+        assert db.get("t", "a") is None
 
     await in_thread(server, work)
 

@@ -31,7 +31,8 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def on_loop(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     """Collect the calls that go through the client's event loop."""
-    calls, call = [], Bridge.call
+    calls = []
+    call = Bridge.call
     monkeypatch.setattr(Bridge, "call", lambda self, f: calls.append(f) or call(self, f))
     return calls
 
@@ -67,8 +68,11 @@ async def test_results_and_errors_are_those_of_the_loop(
         stored = borrow(db, on_loop)
         first = db.publish("t", json=[1], message_id="a", key="k", meta={"h": 1}, after=600)
         again = db.publish("t", json=[1], message_id="a", key="k", meta={"h": 1}, after=600)
-        assert (first.offset, first.duplicate) == (stored, False)
-        assert (again.offset, again.duplicate, again.state) == (stored, True, "pending")
+        assert first.offset == stored
+        assert first.duplicate is False
+        assert again.offset == stored
+        assert again.duplicate is True
+        assert again.state == "pending"
         stored += 1 + borrow(db, on_loop)
         with pytest.raises(Conflict):
             db.publish("t", b"other", message_id="a", key="k")
@@ -79,7 +83,8 @@ async def test_results_and_errors_are_those_of_the_loop(
         db.publish("t", large, message_id="large", after=600)
         assert db.get("t", "large").payload == large
         assert db.get("t", "a", key="k").meta == {"h": 1}
-        assert (db.count_pending("t"), db.stats().connections) == (stored + 1, 1)
+        assert db.count_pending("t") == stored + 1
+        assert db.stats().connections == 1
 
     await with_client(node.address, work, **{"tls": pki.ca, "token": pki.token} if secure else {})
     assert not caplog.records
@@ -113,7 +118,8 @@ async def test_the_loop_finishes_a_slow_publish_without_repeating_it(
         node.send(signal.SIGSTOP)
         threading.Timer(0.2, node.send, [signal.SIGCONT]).start()
         result = db.publish("t", b"", after=600)
-        assert (result.offset, result.duplicate) == (stored, False)
+        assert result.offset == stored
+        assert result.duplicate is False
         borrow(db, on_loop)
         node.send(signal.SIGSTOP)
         try:
@@ -221,7 +227,8 @@ async def test_a_forked_child_drops_a_lent_socket(start_node: StartNode) -> None
 
 
 def test_threads_never_take_the_same_id() -> None:
-    ids, interval_s = IdGenerator(Seams(now_ms=lambda: 5)), sys.getswitchinterval()
+    ids = IdGenerator(Seams(now_ms=lambda: 5))
+    interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     try:
         with ThreadPoolExecutor(4) as threads:

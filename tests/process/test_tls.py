@@ -49,7 +49,8 @@ async def scrape(address: str, pki: Pki, name: str, user: str = "") -> list[floa
 @asynccontextmanager
 async def publishing(servers: str, topic: str = TOPIC, **credentials) -> AsyncIterator[None]:
     """Publish throughout the block; fail if a publish fails or an event is missing."""
-    done, sent = trio.Event(), []
+    done = trio.Event()
+    sent = []
 
     async def publish() -> None:
         while not done.is_set():
@@ -68,12 +69,15 @@ async def publishing(servers: str, topic: str = TOPIC, **credentials) -> AsyncIt
 
 @pytest.mark.soak
 async def test_a_generated_cluster_changes_its_ca_under_load(tmp_path: Path, monkeypatch) -> None:
-    first, old, new = free_ports(6)[0], tmp_path / "old", tmp_path / "new"
+    first = free_ports(6)[0]
+    old = tmp_path / "old"
+    new = tmp_path / "new"
     ports = {"n1": first, "n2": first + 2, "n3": first + 4}
     peers = ",".join(f"{name}=localhost:{port + 1}" for name, port in ports.items())
     for out in (old, new):
         assert await cli("cluster", "init", peers, "--secure", "--out", out) is Exit.OK
-    token, server = (old / "admin.token").read_text().strip(), f"localhost:{first}"
+    token = (old / "admin.token").read_text().strip()
+    server = f"localhost:{first}"
     with (old / "ca.pem").open("a") as bundle:
         bundle.write((new / "ca.pem").read_text())
     monkeypatch.setenv("CHRONOS_TOKEN", token)
@@ -142,7 +146,8 @@ async def test_a_client_certificate_replaces_the_token(start_node: StartNode, tm
     node = await start_node("--config", str(out / "node.toml"))
     tls = ("--server", node.address, "--tls-ca", out / "ca.pem")
     admin = (*tls, "--token-file", out / "admin.token")
-    cert, key = out / "ann.client.pem", out / "ann.client.key"
+    cert = out / "ann.client.pem"
+    key = out / "ann.client.key"
     ann = (*tls, "--tls-client-cert", cert, "--tls-client-key", key)
     assert await cli(*ann, "topic", "list") is not Exit.OK
     assert await cli(*admin, "auth", "user", "create", "ann", "--certificate", "ann") is Exit.OK
@@ -150,7 +155,8 @@ async def test_a_client_certificate_replaces_the_token(start_node: StartNode, tm
 
 
 async def test_the_blocking_client_uses_tls(start_node: StartNode, tmp_path: Path) -> None:
-    pki, payload = Pki(tmp_path / "pki"), bytes(range(256)) * 3000
+    pki = Pki(tmp_path / "pki")
+    payload = bytes(range(256)) * 3000
     node = await start_node(*pki.options, "--admin-token-file", pki.token_file)
 
     def work() -> None:
@@ -169,7 +175,8 @@ async def test_the_blocking_client_uses_tls(start_node: StartNode, tmp_path: Pat
 
 @pytest.mark.soak
 async def test_a_running_cluster_moves_to_tls_and_authentication(tmp_path: Path) -> None:
-    pki, cluster = Pki(tmp_path / "pki"), Cluster(tmp_path / "nodes", ("--http", "off"))
+    pki = Pki(tmp_path / "pki")
+    cluster = Cluster(tmp_path / "nodes", ("--http", "off"))
     https = {name: f"127.0.0.1:{free_port()}" for name in ("n1", "n2", "n3")}
 
     async def restart_each(topic: str, *options: str) -> None:

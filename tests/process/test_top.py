@@ -22,16 +22,24 @@ async def test_top_and_status_report_the_node_state(start_node: StartNode) -> No
         lines = await chronos("top", "--once", "--interval", "0.2", "--json", node=node)
         status = await chronos("cluster", "status", "--json", node=node)
         words = await chronos("cluster", "status", node=node)
-    assert (shown.code, shown.err, lines.code, status.code, words.code) == (0, "", 0, 0, 0)
+    assert shown.code == 0
+    assert shown.err == ""
+    assert lines.code == 0
+    assert status.code == 0
+    assert words.code == 0
     assert "version " in shown.out.splitlines()[0]
     [row] = [line.split("\t") for line in shown.out.splitlines() if line.startswith(TOPIC)]
     assert row[:5] == [TOPIC, "30", "0", "30", "30"]
     assert row[-1] == "█" + " " * 19
     [frame] = [json.loads(line) for line in lines.out.splitlines()]
     [topic] = frame["topics"]
-    assert (topic["pending"], sum(topic["upcoming"]), topic["published_per_s"]) == (30, 30, 0)
+    assert topic["pending"] == 30
+    assert sum(topic["upcoming"]) == 30
+    assert topic["published_per_s"] == 0
     assert topic["late_p99_ms"] is None
     facts = json.loads(status.out)
-    assert (facts["topics"], facts["partitions"], facts["node_id"]) == (1, 1, frame["node_id"])
+    assert facts["topics"] == 1
+    assert facts["partitions"] == 1
+    assert facts["node_id"] == frame["node_id"]
     assert 0 <= facts["busy"] < 1
     assert f"version       {facts['version']}\n" in words.out

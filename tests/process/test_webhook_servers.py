@@ -71,7 +71,9 @@ async def test_every_handler_finishes_each_event_once(tmp_path):
                 await listening(port)
                 for way in WAYS:
                     await db.webhooks.create(
-                        *("t", f"{server}.{way}", f"http://127.0.0.1:{port}/{way}"),
+                        "t",
+                        f"{server}.{way}",
+                        f"http://127.0.0.1:{port}/{way}",
                         headers={"Authorization": "Bearer letmein"} if way == "login" else None,
                         concurrency=1,
                         backoff=1,
@@ -103,8 +105,13 @@ async def test_the_command_gives_a_webhook_headers_and_a_secret_for_calls_throug
             async with NodeProcess(tmp_path / "data", tmp_path / "log", options) as node:
                 await node.start()
                 created = await chronos(
-                    *("webhook", "create", "t", "g", "--url", "http://app.example/due"),
-                    *("--header", f"@{tmp_path}/headers", "--header", "X-Shop: 7"),
+                    "webhook",
+                    "create",
+                    "t",
+                    "g",
+                    *("--url", "http://app.example/due"),
+                    *("--header", f"@{tmp_path}/headers"),
+                    *("--header", "X-Shop: 7"),
                     *("--secret-file", str(tmp_path / "secret")),
                     node=node,
                 )
@@ -112,7 +119,9 @@ async def test_the_command_gives_a_webhook_headers_and_a_secret_for_calls_throug
                 await receiver.until(1, within_s=30)
     [call] = receiver.calls
     assert [call.headers[name] for name in ("authorization", "x-shop", "via")] == [
-        *("Bearer letmein", "7", "nginx")
+        "Bearer letmein",
+        "7",
+        "nginx",
     ]
     assert call.is_signed_with(secret)
     assert "authorization, x-shop" in created.out

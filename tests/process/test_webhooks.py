@@ -81,11 +81,10 @@ async def test_the_command_and_the_blocking_client_manage_a_webhook(tmp_path):
             await receiver.until(1, within_s=10)
             assert all(map(receiver.calls[0].is_signed_with, secrets))
 
-            shown, metrics = (
-                await command("show", "orders", "billing"),
-                await http_get(http, "/metrics"),
-            )
-            assert (created["timeout_ms"], "1 delivered" in shown.out) == (5000, True)
+            shown = await command("show", "orders", "billing")
+            metrics = await http_get(http, "/metrics")
+            assert created["timeout_ms"] == 5000
+            assert "1 delivered" in shown.out
             assert 'calls_total{group="billing",outcome="delivered",topic="orders"} 1' in metrics[1]
             texts = shown.out + metrics[1] + node.log.read_text()
             assert not any(secret.removeprefix("whsec_") in texts for secret in secrets)
@@ -122,7 +121,8 @@ async def test_each_worker_process_sends_its_webhooks_and_survives_a_kill(tmp_pa
         node.options += receiver.flags
         await node.start(timeout_s=120)
         async with connect(node.address, timeout=30) as db:
-            senders, secrets = set(), {}
+            senders = set()
+            secrets = {}
             for topic in "tu":
                 await db.create_topic(topic, 4)
                 issued = await db.webhooks.create(topic, "g", receiver.origin, backoff_max=0.1)

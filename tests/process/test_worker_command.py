@@ -128,7 +128,8 @@ def test_a_bad_target_is_explained(*, tmp_path, monkeypatch, capsys, target, cod
 async def test_a_backlog_for_threads_is_handled_once(site) -> None:
     """Each call takes half an ack timeout, and events wait for a thread much longer."""
     db, _ = site
-    worker, calls = Worker(), []
+    worker = Worker()
+    calls = []
 
     @worker.handler("webhooks", group="g", concurrency=8, credits=32)
     def call(event) -> None:

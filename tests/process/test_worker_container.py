@@ -53,7 +53,8 @@ async def answers(url: str, text: str) -> int:
 
 
 async def test_a_worker_waits_answers_probes_and_ends_at_its_limit(site) -> None:
-    (db, start), http = site, free_address()
+    (db, start) = site
+    http = free_address()
     with start(f"app --wait 60 --http {http} --max-events 3") as worker:
         await worker.prints("waiting to start")
         assert await answers(f"http://{http}/health", "") == 503

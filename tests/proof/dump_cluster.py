@@ -42,7 +42,8 @@ def dump_cluster(recorder: Recorder, nodes: Mapping[str, Holder]) -> None:
         place = {"topic": topic.name, "partition": partition}
         best = _last_leader(topic, partition, copies, nodes)
         for node, directory in copies.items():
-            disk, leads = nodes[node].disk, node == best
+            disk = nodes[node].disk
+            leads = node == best
             for line in copy_lines(disk, directory):
                 recorder.saw("copy", {**place, "node": node, "leads": leads, **line})
             if leads:
@@ -59,7 +60,8 @@ def _partitions(
     }
     for topic in view.topics.values():
         for partition in range(topic.partitions) if topic.name not in UNDUMPED_TOPICS else ():
-            name, replicas = f"{topic.id}-{partition}", topic.replicas[partition]
+            name = f"{topic.id}-{partition}"
+            replicas = topic.replicas[partition]
             copies = {node: found[node][name] for node in replicas if name in found.get(node, ())}
             if copies:
                 yield topic, partition, copies
@@ -116,7 +118,12 @@ def _columns(records: list[Record]) -> dict[str, Any]:
 def _sum(record: Record) -> str:
     """Return a checksum of the record's header fields and body."""
     head = (
-        *(record.synced_lsn, record.kind, record.ts_ms),
-        *(record.offset, record.offsets, record.position, record.positions),
+        record.synced_lsn,
+        record.kind,
+        record.ts_ms,
+        record.offset,
+        record.offsets,
+        record.position,
+        record.positions,
     )
     return blake2b(repr(head).encode() + record.body, digest_size=8).hexdigest()

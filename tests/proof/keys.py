@@ -43,7 +43,8 @@ class Keys:
         self._saw = recorder.saw
         self._now_ms = recorder.wall_ms
         self._random = random
-        self._users, self._values = count(), count()
+        self._users = count()
+        self._values = count()
         self._padding = bytes(min(_BALANCE_BYTES, segment_bytes // 4))
         self._has_webhook = False
         #: The key of each event that the webhook has to deliver.
@@ -65,11 +66,14 @@ class Keys:
 
     async def serve_user(self, db: Client) -> None:
         """Publish a new user's events, and erase every second user a moment later."""
-        random, user = self._random, next(self._users)
-        key, is_leaving = f"user-{user}", user % 2
+        random = self._random
+        user = next(self._users)
+        key = f"user-{user}"
+        is_leaving = user % 2
         payload = f"<personal {key}>"
         for n in range(random.randint(1, 3)):
-            name, due_ms = f"{key}.{n}", self._now_ms() + random.choice((0, 0, 300))
+            name = f"{key}.{n}"
+            due_ms = self._now_ms() + random.choice((0, 0, 300))
             fields = {"message_id": name, "key": key, "meta": {"about": payload}, "at": due_ms}
             await _answer(partial(db.publish, PEOPLE, payload, **fields))
             self._saw("person", {"key": key, "id": name, "hooked": self._has_webhook})
@@ -94,7 +98,8 @@ class Keys:
 
     async def change_balance(self, db: Client) -> None:
         """Set or delete an account's balance, and now and then load all of them."""
-        account, name = self._random.randrange(_ACCOUNTS), f"v{next(self._values)}"
+        account = self._random.randrange(_ACCOUNTS)
+        name = f"v{next(self._values)}"
         is_deleted = account % 2 and self._random.random() < 0.3
         payload = b"" if is_deleted else self._padding
         seen = {"key": str(account), "id": name, "deleted": bool(is_deleted)}

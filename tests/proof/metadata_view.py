@@ -15,14 +15,16 @@ _FILES = ("ballot", "journal", "snapshot")
 
 def metadata_view(disk: Disk, data_dir: str) -> ClusterView:
     """Return the metadata from the snapshot and all journal entries, even uncommitted ones."""
-    source, copy = DataDir(data_dir).raft, MemoryDisk()
+    source = DataDir(data_dir).raft
+    copy = MemoryDisk()
     copy.mkdir(source)
     for name in _FILES:  # Work on a copy, because opening the store writes to it.
         path = f"{source}/{name}"
         if disk.exists(path):
             copy.write_file_atomic(path, disk.read_file(path))
     store = Store.open(copy, source)
-    state, applied = ClusterState(), 0
+    state = ClusterState()
+    applied = 0
     if store.recovered is not None:
         state.restore(store.recovered.state)
         applied = store.recovered.newest.idx

@@ -28,7 +28,8 @@ class RecordedSubscription:
     def _record_returns(self) -> None:
         """Record the events that the client returns unread, which no public call shows."""
         inbox = self._inner._inbox
-        release, release_from = inbox.release, inbox._release_from
+        release = inbox.release
+        release_from = inbox._release_from
 
         def saw(chunk, indices):
             if positions := [chunk.positions[index] for index in indices]:
@@ -44,7 +45,8 @@ class RecordedSubscription:
             saw(chunk, range(start, chunk.end))
             release_from(chunk, start)
 
-        inbox.release, inbox._release_from = recorded_release, recorded_release_from
+        inbox.release = recorded_release
+        inbox._release_from = recorded_release_from
 
     def __aiter__(self) -> Self:
         return self

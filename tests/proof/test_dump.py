@@ -50,4 +50,5 @@ async def test_every_record_is_dumped_with_its_topic_and_partition(clock: MockCl
     assert facts["settle"]["runs"] == [[0, 3]]
     assert facts["retry"]["position"] == [0]
     assert facts["group"]["group"] == "g"
-    assert (facts["end"]["offset"], facts["end"]["position"]) == (5, 3)
+    assert facts["end"]["offset"] == 5
+    assert facts["end"]["position"] == 3

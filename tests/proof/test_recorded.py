@@ -44,7 +44,8 @@ async def test_calls_results_and_deliveries_are_recorded(clock: MockClock) -> No
     assert answer.ret == {"partition": [0, 0], "offset": [0, 1], "duplicate": [0, 0]}
     [observation] = lines(sink, "deliver")
     assert observation.seen is not None
-    assert (observation.proc, observation.seen["position"]) == ("m", [0, 1])
+    assert observation.proc == "m"
+    assert observation.seen["position"] == [0, 1]
     assert observation.seen["content"] == call.args["content"]
     assert [line.outcome for line in lines(sink, "ack")] == [None, "ok"]
     assert [line.outcome for line in lines(sink, "replay")] == [None, "ok"]

@@ -91,7 +91,8 @@ class Nemesis:
 
     def heal(self) -> bool:
         world = self.world
-        cut, world.cut = sorted(world.cut), set()
+        cut = sorted(world.cut)
+        world.cut = set()
         for pair in cut:
             world.connect(*pair)
         return bool(cut)
@@ -145,7 +146,8 @@ class Nemesis:
         if found is None:
             return False
         name, leader = found
-        rng, voters = self.world.rng, leader.voters
+        rng = self.world.rng
+        voters = leader.voters
         if leader.voters_base == 0:
             change = voters
         elif rng.random() < 0.5 and len(voters) < VOTERS_MAX:

@@ -21,7 +21,8 @@ def test_assignment_requires_the_current_generation(machine):
     machine.do(PutGroup("t", "g", "ordered"))
     assert machine.do(PutAssignment("t", "g", 0, ("m", "n"), (1, -1, 0))).ok
     group = machine.state.view.groups["t", "g"]
-    assert (group.generation, group.owners) == (machine.index, ("n", "", "m"))
+    assert group.generation == machine.index
+    assert group.owners == ("n", "", "m")
     assert machine.do(PutAssignment("t", "g", 0, (), (-1, -1, -1))).status is Status.CONFLICT
     assert machine.do(PutAssignment("t", "g", group.generation, (), (-1, -1, -1))).ok
     machine.do(DeleteGroup("t", "g"))

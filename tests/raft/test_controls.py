@@ -16,10 +16,8 @@ def test_controls_outlast_a_repeated_creation_and_a_snapshot(machine):
     machine.do(PutGroup("t", "g", "shared"))
     group = copied(machine.state).view.groups["t", "g"]
     assert group == machine.state.view.groups["t", "g"]
-    assert (group.controls, group.pause_reason) == (
-        {"concurrency": 4, "max_attempts": 2},
-        "incident",
-    )
+    assert group.controls == {"concurrency": 4, "max_attempts": 2}
+    assert group.pause_reason == "incident"
     machine.do(UpdateGroup("t", "g", {}, ("concurrency", "max_attempts")))
     machine.do(PauseGroup("t", "g", paused=False))
     assert machine.state.to_plain()[6] == plain, "an older version must be able to read this"

@@ -88,7 +88,8 @@ _lists = st.lists(st.sampled_from("abcd"), min_size=1, max_size=4, unique=True)
 )
 @settings(deadline=None)
 def test_membership_and_the_state_machine_agree(changes, split):
-    state, reader = ClusterState(), Membership(Voters(0, ("a",)))
+    state = ClusterState()
+    reader = Membership(Voters(0, ("a",)))
     for index, (voters, base) in enumerate(changes, start=1):
         change = ChangeVoters(voters, base)
         state.apply(Request("c", index, 1, change), index)

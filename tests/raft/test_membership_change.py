@@ -216,7 +216,8 @@ def test_a_snapshot_that_is_ignored_commits_nothing():
     name, leader = world.leader()
     follower = next(n for n in world.first if n != name)
     image = world.disks[name].files["d/snapshot"].cached
-    replica, term = world.replicas[follower], leader.term
+    replica = world.replicas[follower]
+    term = leader.term
     last = replica._core._journal.last_index
     overruled = [b"\x01", last + 1, term]
     append = {"type": "append_entries", "term": term, "commit_index": 1}

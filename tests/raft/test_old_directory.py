@@ -29,7 +29,9 @@ def test_snapshot_and_journal_are_loaded():
     assert view.schedules["daily"].generation == 9
     assert view.next_topic_id == 4
     node = view.nodes["n1"]
-    assert (node.address, node.incarnation, node.state) == ("h:9001", 2, NodeState.ALIVE)
+    assert node.address == "h:9001"
+    assert node.incarnation == 2
+    assert node.state == NodeState.ALIVE
 
 
 def test_each_leader_becomes_the_only_replica():
@@ -48,5 +50,6 @@ def test_new_commands_are_applied():
 
 def test_cached_results_survive_the_upgrade():
     single = _opened()
-    single.client, single.seq = "old", 1
+    single.client = "old"
+    single.seq = 1
     assert single.do(CreateTopic("orders", 3)).created

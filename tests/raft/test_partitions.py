@@ -63,7 +63,8 @@ def test_a_change_with_a_stale_version_is_rejected():
 
 def test_all_partitions_are_changed_or_none():
     c = Cluster()
-    good, stale = c.current(0), replace(c.current(1), version=0)
+    good = c.current(0)
+    stale = replace(c.current(1), version=0)
     view = c.state.view
     assert c.do(AlterPartitions((good, stale))).status is Status.CONFLICT
     assert c.state.view == view
@@ -125,7 +126,8 @@ def test_reelection_starts_a_new_epoch():
 def test_a_new_incarnation_leads_nothing():
     c = Cluster()
     before = c.state.view.topics["t"]
-    first, other = before.leaders[0], next(n for n in before.isrs[0] if n != before.leaders[0])
+    first = before.leaders[0]
+    other = next(n for n in before.isrs[0] if n != before.leaders[0])
     assert c.do(AlterPartitions((replace(c.current(1), leader=other),))).ok
     assert c.do(RegisterIncarnation(first, "h:2", 2)).ok
     after = c.state.view.topics["t"]

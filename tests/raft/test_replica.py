@@ -313,7 +313,8 @@ def test_pickle_is_never_used(monkeypatch):
 
 
 def test_two_replicas_in_one_process_keep_their_own_clocks():
-    first, second = Single(MemoryStorage()), Single(MemoryStorage())
+    first = Single(MemoryStorage())
+    second = Single(MemoryStorage())
     second.clock.now_s = 1e9
     second.tick()
     first.do(Noop())

@@ -62,7 +62,9 @@ def test_putting_an_equal_schedule_again_changes_nothing(machine):
     machine.do(AdvanceSchedules({f"s/{first.id}": 500}))
     view = machine.state.view
     again = machine.put(now_ms=900)
-    assert (again.ok, again.created, again.id) == (True, False, first.id)
+    assert again.ok is True
+    assert again.created is False
+    assert again.id == first.id
     assert machine.state.view is view
 
 
@@ -74,7 +76,8 @@ def test_a_changed_schedule_is_a_new_generation_that_begins_now(machine, change)
     second = machine.put(now_ms=900, **change)
     schedule = machine.schedules["s"]
     assert first.id < second.id == schedule.generation
-    assert (schedule.put_ms, schedule.done_ms) == (900, 900)
+    assert schedule.put_ms == 900
+    assert schedule.done_ms == 900
 
 
 def test_a_generation_is_never_reused(machine):
@@ -176,7 +179,8 @@ def test_a_draft_is_in_a_snapshot_only_at_its_feature_level(machine, level, colu
     machine.do(PutClusterSettings({LEVEL_SETTING: level}))
     machine.put(paused=True)
     [row] = Schedules(machine.schedules).to_plain()
-    assert (len(row), machine.schedules["s"].draft) == (columns, level == 2)
+    assert len(row) == columns
+    assert machine.schedules["s"].draft == (level == 2)
     assert Schedules.from_plain([row]).view == machine.schedules
 
 

@@ -18,12 +18,15 @@ def test_versions_and_their_differences_match_a_dict(monkeypatch, seed):
         current, model = versions[-1]
         key = f"k{rng.randrange(40)}"
         if rng.random() < (0.9, 0.03)[step // 150 % 2]:
-            current, model = current.with_item(key, f"v{step}"), model | {key: f"v{step}"}
+            current = current.with_item(key, f"v{step}")
+            model = model | {key: f"v{step}"}
         elif key in model:
-            current, model = current.without(key), {k: v for k, v in model.items() if k != key}
+            current = current.without(key)
+            model = {k: v for k, v in model.items() if k != key}
         older, was = rng.choice(versions)
         versions.append((current, model))
-        assert (list(older.items()), len(older)) == (sorted(was.items()), len(was))
+        assert list(older.items()) == sorted(was.items())
+        assert len(older) == len(was)
         assert list(current.after(key)) == [model[k] for k in sorted(model) if k > key]
         pairs = [(was.get(k), model.get(k)) for k in was | model if was.get(k) != model.get(k)]
         assert sorted(current.changes_since(older), key=str) == sorted(pairs, key=str)

@@ -53,7 +53,8 @@ def copied(state: ClusterState) -> ClusterState:
 @settings(max_examples=60, deadline=None)
 def test_replicas_agree_across_a_snapshot(log, data):
     split = data.draw(st.integers(0, len(log)))
-    one, two = ClusterState(), ClusterState()
+    one = ClusterState()
+    two = ClusterState()
     for index, request in enumerate(log, start=1):
         if index == split:
             two = copied(two)
@@ -80,7 +81,8 @@ def test_a_repeated_request_gets_its_first_result_and_changes_nothing(log):
 def test_invariants_hold_after_every_command(log):
     state = ClusterState()
     for index, request in enumerate(log, start=1):
-        before, clock_ms = state.view, state.clock_ms
+        before = state.view
+        clock_ms = state.clock_ms
         result = state.apply(request, index)
         view = state.view
         assert view is before or (result.ok and view.version == index)
@@ -238,7 +240,8 @@ def test_creating_a_topic_needs_enough_available_nodes(machine):
     asked = CreateTopic("t", 1, {"replication": 3}, fewest=2)
     machine.do(SetNodeState("n2", 1, "draining"))
     refused = machine.do(asked)
-    assert (refused.status, "t" in machine.state.view.topics) == (Status.NOT_NOW, False)
+    assert refused.status == Status.NOT_NOW
+    assert "t" not in machine.state.view.topics
     assert "needs 2 available nodes to survive a disk loss, but has 1" in refused.detail
     machine.do(SetNodeState("n2", 1, "alive"))
     assert machine.do(asked).created
@@ -254,7 +257,8 @@ def test_bump_epochs_covers_own_and_leaderless_partitions(machine):
     machine.do(CreateTopic("both", 20))
     assert machine.do(BumpEpochs("n1")).ok
     topics = machine.state.view.topics
-    assert (topics["early"].leaders, topics["early"].epochs) == (("n1",), (2,))
+    assert topics["early"].leaders == ("n1",)
+    assert topics["early"].epochs == (2,)
     assert topics["early"].replicas == topics["early"].isrs == (("n1",),)
     both = topics["both"]
     assert set(zip(both.leaders, both.epochs, strict=True)) == {("n1", 2), ("n2", 1)}

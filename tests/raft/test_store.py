@@ -49,7 +49,8 @@ def test_a_vote_is_durable_and_fixed_within_its_term(storage):
     hard_state = HardState.create(storage, "b")
     hard_state.record(3, "n2")
     again = HardState.open(storage.after_power_cut(), "b")
-    assert (again.term, again.voted_for) == (3, "n2")
+    assert again.term == 3
+    assert again.voted_for == "n2"
     for term, vote in ((3, "n1"), (2, None)):
         with pytest.raises(AssertionError):
             hard_state.record(term, vote)

@@ -38,11 +38,14 @@ def positions(grants) -> list[int]:
     takes=st.lists(st.tuples(st.integers(1, 9), st.integers(0, 9))),
 )
 def test_keys_take_turns_however_events_are_purged_taken_and_put_back(keys, purged, takes):
-    queue, end, delivered = filled(keys), len(keys), []
+    queue = filled(keys)
+    end = len(keys)
+    delivered = []
     for position in purged & {*range(end)}:
         queue.ack(position, position + 1, end)
     for limit, sent in [*takes, (end, end)]:
-        has_work, grants = queue.has_work(end, 0), queue.take(1, limit, end, 0)
+        has_work = queue.has_work(end, 0)
+        grants = queue.take(1, limit, end, 0)
         assert has_work == bool(grants)
         kept = positions(grants)[:sent]
         queue.undo_take(grants, len(kept), 0)
@@ -63,7 +66,8 @@ def test_a_flood_of_one_key_is_read_only_once():
 def test_an_exhausted_look_ahead_moves_on_as_events_are_delivered(monkeypatch):
     monkeypatch.setattr(fair, "KEYS_MAX", 2048)
     keys: list[bytes | None] = [b"%d" % n for n in range(3000)]
-    queue, end = filled(keys), len(keys)
+    queue = filled(keys)
+    end = len(keys)
     assert queue.is_exhausted(end)
     queue.take(1, 1024, end, 0)
     read(queue, keys)
@@ -80,7 +84,8 @@ def test_purging_a_full_look_ahead_makes_room_for_the_next_keys(monkeypatch):
 
 def test_members_that_each_handle_one_event_and_leave_starve_no_key():
     keys = [*[b"a"] * 4, *[b"b"] * 4, *[b"c"] * 4]
-    queue, handled = filled(keys), []
+    queue = filled(keys)
+    handled = []
     for member in range(6):
         first = positions(queue.take(member, 5, len(keys), 0, buffered=True))[0]
         handled.append(keys[first])

@@ -261,9 +261,13 @@ def test_a_commit_without_an_ack_ends_leases_retries_and_parking():
     group.fail(0, 3, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
     group.take(1, 2, 9, 0)
     group.fail(0, 2, 1, 2, now_ms=0, unit=0.0)
-    assert (group.parked(), list(group.retries), group.in_flight(1)) == ([(0, 2)], [2], 6)
+    assert group.parked() == [(0, 2)]
+    assert list(group.retries) == [2]
+    assert group.in_flight(1) == 6
     group.commit(0, 9)
-    assert (group.parked(), list(group.retries), group.in_flight(1)) == ([], [], 0)
+    assert group.parked() == []
+    assert list(group.retries) == []
+    assert group.in_flight(1) == 0
     assert group.cursor.low == 9
 
 
@@ -369,24 +373,29 @@ def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark():
 
 @pytest.mark.parametrize("crashed", [False, True])
 def test_many_leases_are_taken_back_in_steps_and_keep_their_order(crashed):
-    group, count = queue(), 3 * RELEASE_STEP
+    group = queue()
+    count = 3 * RELEASE_STEP
     for position in range(2 * count):
         group.take(1 + position % 2, 1, 9999, 0)
     assert group.crash(1, 0, 0.0) == [] if crashed else group.release(1, 0)
     assert group.ack(2 * count - 2, 2 * count - 1)
     for left in (2 * RELEASE_STEP - 1, RELEASE_STEP - 1):
-        assert (group.in_flight(1), group.next_event_ms()) == (left, 0)
+        assert group.in_flight(1) == left
+        assert group.next_event_ms() == 0
         assert not group.has_work(9999, 0)
         assert group.take(3, 1, 9999, 0) == []
         assert group.expire(0, 0.0) == []
-    assert (group.in_flight(1), group.in_flight(2), group.next_event_ms()) == (0, count, 0)
+    assert group.in_flight(1) == 0
+    assert group.in_flight(2) == count
+    assert group.next_event_ms() == 0
     again = [Grant(position, position + 1, 2) for position in range(0, 2 * count - 2, 2)]
     assert group.take(3, count, 9999, 0) == [*again, Grant(2 * count, 2 * count + 1, 1)]
     assert bool(group.suspects) == crashed
 
 
 def test_a_crash_reports_its_failure_at_once_behind_many_leases():
-    group, last = queue(), 2 * RELEASE_STEP
+    group = queue()
+    last = 2 * RELEASE_STEP
     group.suspects.escalate(last, last + 1)
     group.suspects.escalate(last, last + 1)
     for _ in range(last + 1):
@@ -395,7 +404,8 @@ def test_a_crash_reports_its_failure_at_once_behind_many_leases():
 
 
 def test_many_leases_expire_in_steps():
-    group, count = queue(), 3 * EXPIRE_STEP
+    group = queue()
+    count = 3 * EXPIRE_STEP
     while group.take(1, 256, count, 0):
         pass
     steps = []
@@ -406,7 +416,8 @@ def test_many_leases_expire_in_steps():
 
 
 def test_many_retries_become_due_in_steps_and_in_order():
-    group, count = queue(), 100_000
+    group = queue()
+    count = 100_000
     group.take(1, count, count, 0)
     group.release(1, 5)
     assert group.take(2, 10, count, 5) == [Grant(0, 10, 2)]
@@ -420,6 +431,8 @@ def test_an_event_stays_given_up_until_its_dead_letter_is_committed() -> None:
     group.take(1, 2, 2, 0)
     group.fail(0, 1, 1, 1, now_ms=0, unit=0.0, final=True)
     group.ack(0, 2)
-    assert (group.is_parked(0), group.is_given_up(0), group.is_given_up(1)) == (False, True, False)
+    assert group.is_parked(0) is False
+    assert group.is_given_up(0) is True
+    assert group.is_given_up(1) is False
     group.commit(0, 2)
     assert not group.is_given_up(0)

@@ -61,7 +61,8 @@ class Walk:
         self.queue = limited_queue(concurrency=self.limit)
         self.keys = []
         #: Attempts by position.
-        self.waiting, self.running = {}, {}
+        self.waiting = {}
+        self.running = {}
 
     def allowed(self):
         leases = Counter(self.keys[at] for at in self.running)
@@ -125,7 +126,8 @@ def test_no_backlog_hides_another_key():
 def test_keys_share_the_reads_of_their_tails(monkeypatch):
     monkeypatch.setattr(key_lines, "LINE_MAX", 16)
     keys = [b"%d" % (n % 200) for n in range(8000)]
-    queue, reread = limited_queue(concurrency=1), 0
+    queue = limited_queue(concurrency=1)
+    reread = 0
     while queue.lag(len(keys)):
         reread += read(queue, keys)
         finish(queue, queue.take(1, 1, len(keys), 0)[0].start)
@@ -134,7 +136,8 @@ def test_keys_share_the_reads_of_their_tails(monkeypatch):
 
 @pytest.mark.parametrize("rate", [0.5, 7, 300])
 def test_a_key_gets_its_rate_even_if_timers_are_late(rate):
-    queue, keys = limited_queue(rate=rate), [b"a"] * 4000
+    queue = limited_queue(rate=rate)
+    keys = [b"a"] * 4000
     now_ms = count = 0
     while now_ms < 10_000:
         count += len(take(queue, keys, now_ms))
@@ -145,14 +148,16 @@ def test_a_key_gets_its_rate_even_if_timers_are_late(rate):
 
 
 def test_an_event_that_was_not_sent_uses_no_rate():
-    queue, keys = limited_queue(rate=1), [b"a", b"b", b"a", b"b"]
+    queue = limited_queue(rate=1)
+    keys = [b"a", b"b", b"a", b"b"]
     read(queue, keys)
     queue.undo_take(queue.take(1, 9, 4, 0), 1, 0)
     assert take(queue, keys) == [1]
 
 
 def test_a_key_is_charged_when_its_event_starts():
-    queue, keys = limited_queue(rate=1), [b"a"] * 3
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 3
     assert send(queue, keys) == [0]
     assert send(queue, keys, 5000) == []
     assert claim(queue, 0, 5000)
@@ -162,7 +167,8 @@ def test_a_key_is_charged_when_its_event_starts():
 
 @pytest.mark.parametrize("is_claimed", [False, True])
 def test_an_event_that_is_handed_back_uses_no_rate(is_claimed):
-    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 2
     send(queue, keys)
     if is_claimed:
         claim(queue, 0, 0)
@@ -171,13 +177,15 @@ def test_an_event_that_is_handed_back_uses_no_rate(is_claimed):
 
 
 def test_an_event_that_is_acked_without_a_start_uses_no_rate():
-    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 2
     finish(queue, *send(queue, keys))
     assert send(queue, keys) == [1]
 
 
 def test_a_start_is_not_refunded_once_its_key_has_started_again():
-    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 2
     take(queue, keys)
     take(queue, keys, 1000)
     queue.put_back(0, 1, 1, 1, 1000)
@@ -185,7 +193,8 @@ def test_a_start_is_not_refunded_once_its_key_has_started_again():
 
 
 def test_an_event_that_its_key_has_gone_on_without_starts_only_within_the_rate():
-    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 2
     queue.limiter.waive(send(queue, keys))
     assert take(queue, keys) == [1]
     assert not claim(queue, 0, 500)
@@ -194,7 +203,8 @@ def test_an_event_that_its_key_has_gone_on_without_starts_only_within_the_rate()
 
 @pytest.mark.parametrize(("rate", "next_ms"), [(0.5, 2000), (2, 500)])
 def test_the_last_start_counts_under_a_changed_rate(rate, next_ms):
-    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue = limited_queue(rate=1)
+    keys = [b"a"] * 2
     take(queue, keys)
     queue.set_limits(KeyLimits(rate))
     assert take(queue, keys, next_ms - 1) == []
@@ -203,7 +213,8 @@ def test_the_last_start_counts_under_a_changed_rate(rate, next_ms):
 
 def test_a_first_limit_counts_the_leases_whose_keys_were_not_kept(monkeypatch):
     monkeypatch.setattr(fair, "OWNERS_MAX", 0)
-    queue, keys = limited_queue(), [b"a", b"a", b"b"]
+    queue = limited_queue()
+    keys = [b"a", b"a", b"b"]
     read(queue, keys)
     queue.take(1, 1, 3, 0)
     assert take(limited_queue(queue, concurrency=1), keys) == [2]
@@ -216,21 +227,25 @@ def test_a_key_without_events_has_no_timer():
 
 
 def test_a_clock_that_steps_back_does_not_lengthen_a_wait():
-    queue, keys = limited_queue(rate=1), [b"a", b"a"]
+    queue = limited_queue(rate=1)
+    keys = [b"a", b"a"]
     take(queue, keys, 50_000)
     queue.set_back(50_000, 0)
-    assert (take(queue, keys, 999), take(queue, keys, 1000)) == ([], [1])
+    assert take(queue, keys, 999) == []
+    assert take(queue, keys, 1000) == [1]
 
 
 def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
     monkeypatch.setattr(pacer, "PACED_MAX", 2)
-    queue, keys = limited_queue(rate=1), [b"a", b"b", b"c"]
+    queue = limited_queue(rate=1)
+    keys = [b"a", b"b", b"c"]
     take(queue, keys)
     assert [queue.is_at_limit(key, 0) for key in keys] == [False, True, True]
 
 
 def test_a_lease_of_a_former_leader_counts():
-    before, keys = FairQueue(POLICY, Cursor(0), {0: Retry(2, 0)}), [b"a", b"b", b"a", b"c"]
+    before = FairQueue(POLICY, Cursor(0), {0: Retry(2, 0)})
+    keys = [b"a", b"b", b"a", b"c"]
     before.withhold(RunSet([(1, 3)]), 0)
     queue = limited_queue(before, concurrency=1)
     assert take(queue, keys) == [3]
@@ -245,4 +260,5 @@ def test_a_queue_that_is_full_of_retries_keeps_the_limit():
     retries = dict.fromkeys((1, 2), Retry(2, 0))
     queue = limited_queue(FairQueue(RetryPolicy(max_waiting=2), Cursor(0), retries), concurrency=1)
     keys = [b"b", b"a", b"a"]
-    assert (take(queue, keys), take(queue, keys)) == ([1], [0])
+    assert take(queue, keys) == [1]
+    assert take(queue, keys) == [0]

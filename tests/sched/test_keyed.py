@@ -24,7 +24,8 @@ def settle(queue, position, member=1) -> None:
 
 
 def test_a_key_is_blocked_until_the_ack_is_durable():
-    queue, keys = KeyedQueue(POLICY, Cursor()), [b"a", b"a", None, None, b"b"]
+    queue = KeyedQueue(POLICY, Cursor())
+    keys = [b"a", b"a", None, None, b"b"]
     assert list(take(queue, keys)) == [0, 2, 3, 4]
     queue.ack(0, 1)
     assert take(queue, keys) == {}
@@ -43,7 +44,8 @@ def test_a_key_is_blocked_until_the_ack_is_durable():
     ],
 )
 def test_a_late_ack_leaves_the_key_blocked_until_the_redelivery_ends(finish):
-    queue, keys = KeyedQueue(POLICY, Cursor()), [b"a", b"a"]
+    queue = KeyedQueue(POLICY, Cursor())
+    keys = [b"a", b"a"]
     take(queue, keys)
     queue.expire(50, 0)
     assert take(queue, keys, 2, 60) == {0: 2}
@@ -56,7 +58,8 @@ def test_a_late_ack_leaves_the_key_blocked_until_the_redelivery_ends(finish):
 @pytest.mark.parametrize(("limit", "keys"), [("KEYS_MAX", b"abc"), ("BLOCKED_MAX", b"aaab")])
 def test_reading_keys_pauses_at_a_memory_limit(monkeypatch, limit, keys):
     monkeypatch.setattr(keyed, limit, 2)
-    queue, keys = KeyedQueue(POLICY, Cursor()), [bytes([key]) for key in keys]
+    queue = KeyedQueue(POLICY, Cursor())
+    keys = [bytes([key]) for key in keys]
     assert len(keys) - 1 not in take(queue, keys)
     assert queue.is_paused
     settle(queue, 0)
@@ -65,11 +68,15 @@ def test_reading_keys_pauses_at_a_memory_limit(monkeypatch, limit, keys):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
-    r, cursor = Random(seed), Cursor()
+    r = Random(seed)
+    cursor = Cursor()
     keys = [r.choice((None, b"a", b"b", b"c", b"d" * 40, b"d" * 41)) for _ in range(60)]
-    queue, held, acked = KeyedQueue(POLICY, cursor), [], []
+    queue = KeyedQueue(POLICY, cursor)
+    held = []
+    acked = []
     for now_ms in range(0, 10_000, 5):
-        member, choice = r.randint(1, 3), r.random()
+        member = r.randint(1, 3)
+        choice = r.random()
         queue.expire(now_ms, 0)
         for position, attempt in take(queue, keys, member, now_ms, 3, buffered=member > 1).items():
             earlier = [p for p in range(position) if keys[p] and keys[p] == keys[position]]
@@ -77,7 +84,8 @@ def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
             assert not cursor.is_settled(position)
             held.append((position, position + 1, member, attempt))
         if choice < 0.02:
-            queue, acked = KeyedQueue(POLICY, cursor, queue.retries), []
+            queue = KeyedQueue(POLICY, cursor, queue.retries)
+            acked = []
         elif choice < 0.05:
             queue.crash(member, now_ms, 0)
         elif choice < 0.3:
@@ -96,7 +104,8 @@ def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
 
 
 def test_a_transaction_that_overlaps_a_late_ack_blocks_no_key():
-    queue, keys = KeyedQueue(POLICY, Cursor()), [b"a", b"b", b"a", b"b"]
+    queue = KeyedQueue(POLICY, Cursor())
+    keys = [b"a", b"b", b"a", b"b"]
     take(queue, keys)
     queue.expire(50, 0)
     take(queue, keys, 2, 60)

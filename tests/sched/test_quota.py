@@ -16,7 +16,9 @@ _ASKS = st.lists(
 
 @given(limit=st.integers(1, 8), leaders=st.integers(1, 3), asks=_ASKS)
 def test_the_nodes_can_never_hold_more_leases_than_the_limit(limit, leaders, asks):
-    quota, now_ms, most = Quota(0, 0), 0, dict.fromkeys("abc", 0)
+    quota = Quota(0, 0)
+    now_ms = 0
+    most = dict.fromkeys("abc", 0)
     quota.leaders = leaders
     for number, (node, wait_ms, leased, wanted) in enumerate(asks):
         now_ms += wait_ms
@@ -28,7 +30,10 @@ def test_the_nodes_can_never_hold_more_leases_than_the_limit(limit, leaders, ask
 
 @given(rate=st.sampled_from([0.5, 20, 300]), asks=_ASKS)
 def test_the_nodes_can_never_deliver_more_than_the_rate_and_one_event(rate, asks):
-    quota, now_ms, granted, held = Quota(0, 0), 0, 0, dict.fromkeys("abc", 0)
+    quota = Quota(0, 0)
+    now_ms = 0
+    granted = 0
+    held = dict.fromkeys("abc", 0)
     for number, (node, wait_ms, unused, wanted) in enumerate(asks):
         now_ms += wait_ms
         demand = Demand(0, wanted, min(unused, held[node]))
@@ -49,14 +54,16 @@ def test_a_slow_rate_goes_to_each_waiting_node_in_turn():
 
 
 def test_a_new_quota_hears_of_existing_leases_before_it_grants_any():
-    quota, limits = Quota(0, opens_ms=1500), Limits(concurrency=3)
+    quota = Quota(0, opens_ms=1500)
+    limits = Limits(concurrency=3)
     assert quota.ask("a", 1, Demand(0, 3), limits, 0) == Share()
     quota.ask("b", 1, Demand(2, 0), limits, 1400)
     assert quota.ask("a", 2, Demand(0, 3), limits, 1500).slots == 1
 
 
 def test_a_delayed_report_frees_no_slots_but_a_long_silence_does():
-    quota, limits = Quota(0, 0), Limits(concurrency=1)
+    quota = Quota(0, 0)
+    limits = Limits(concurrency=1)
     quota.ask("a", 2, Demand(1, 0), limits, 0)
     quota.ask("a", 1, Demand(0, 0), limits, 1)
     assert quota.ask("b", 1, Demand(0, 1), limits, 3000).slots == 0

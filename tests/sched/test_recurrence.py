@@ -231,7 +231,8 @@ def test_jitter_is_stable_across_versions():
 
 @pytest.mark.parametrize("cron", ["* * 2 * 3 0L", "30 2 * 3 0L"])
 def test_a_rule_that_matches_only_skipped_times_ends_after_fifty_years(cron, monkeypatch):
-    matches, starts = CronPattern.matches, []
+    matches = CronPattern.matches
+    starts = []
     monkeypatch.setattr(CronPattern, "matches", lambda p, at: starts.append(at) or matches(p, at))
     assert list(Recurrence(0, cron, tz="Europe/Berlin").after(ms("2030-01-01"))) == []
     assert starts[1:3] == [

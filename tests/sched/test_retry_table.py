@@ -22,10 +22,14 @@ from chronosdb.sched import (
 def test_the_table_behaves_like_a_dictionary_while_pages_split_and_join(monkeypatch, seed):
     monkeypatch.setattr(retry_table, "_PAGE_ROWS", 12)
     draw = Random(seed).randrange
-    table, model = RetryTable(), {}
+    table = RetryTable()
+    model = {}
     for step in range(300):
-        copy, before = RetryTable(table), table.rows().tolist()
-        start, count, gone = draw(300), draw(1, 30 if step % 2 else 3), []
+        copy = RetryTable(table)
+        before = table.rows().tolist()
+        start = draw(300)
+        count = draw(1, 30 if step % 2 else 3)
+        gone = []
         match draw(5):
             case 0:
                 retry = Retry(step, draw(100), 1)
@@ -46,7 +50,8 @@ def test_the_table_behaves_like_a_dictionary_while_pages_split_and_join(monkeypa
                 assert table.pop_first(count, start) == [(p, model[p]) for p in gone]
         model = {p: retry for p, retry in model.items() if p not in gone}
         assert list(table.items()) == sorted(model.items())
-        assert (len(table), start in table) == (len(model), start in model)
+        assert len(table) == len(model)
+        assert (start in table) == (start in model)
         assert table.earliest_ms() == min((r.due_ms for r in model.values()), default=None)
         assert copy.rows().tolist() == before
 

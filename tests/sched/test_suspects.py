@@ -32,7 +32,8 @@ def test_only_the_holder_can_claim_an_event_and_only_once():
 
 
 def test_an_event_that_hangs_its_consumers_fails_alone():
-    queue, failed = buffering(3), []
+    queue = buffering(3)
+    failed = []
     for attempt in (2, 3, 4):
         now_ms = attempt * 30_000
         failed.append([failure.position for failure in queue.expire(now_ms, 0)])

@@ -275,7 +275,8 @@ def test_a_cut_does_not_divide_a_millisecond():
 
 def test_an_inserted_batch_is_copied():
     wheel = Wheel(0)
-    due_ms, keys = np.full(20, -5), np.arange(20)
+    due_ms = np.full(20, -5)
+    keys = np.arange(20)
     wheel.insert(due_ms, keys)
     keys[:] = 99
     assert [key for _, key in expire(wheel, 0)] == list(range(20))
@@ -303,7 +304,9 @@ def test_an_empty_wheel_holds_no_timer_memory():
     wheel = Wheel(0)
     insert(wheel, [(due, due) for due in range(1, 100_000, 97)])
     expire(wheel, 100_000)
-    assert (len(wheel), wheel.nbytes, wheel.next_wakeup_ms()) == (0, 0, None)
+    assert len(wheel) == 0
+    assert wheel.nbytes == 0
+    assert wheel.next_wakeup_ms() is None
 
 
 @pytest.mark.parametrize("limit", [1, 50, 10_000])
@@ -325,7 +328,8 @@ def test_buffered_distant_timers_are_seen_by_every_operation():
         insert(wheel, timers[:100])
         insert(wheel, timers[100:])
         assert expire(wheel, 99_999) == []
-        assert (len(wheel), wheel.next_wakeup_ms()) == (200, 100_000)
+        assert len(wheel) == 200
+        assert wheel.next_wakeup_ms() == 100_000
     assert expire(wheels[0], 100_000) == timers[:1]
     assert wheels[1].count_due([100_000, 100_150]) == [150]
     assert sorted(wheels[2].peek(0, 100_002, 10)[1].tolist()) == [0, 1]

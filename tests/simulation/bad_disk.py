@@ -79,7 +79,8 @@ class BadDisk:
 
     async def _strike(self, damage: Callable[[], None]) -> None:
         """Apply `damage`, usually while some nodes lag and the intact ones restart late."""
-        victim, supervisors = self._victim, list(self._supervisors)
+        victim = self._victim
+        supervisors = list(self._supervisors)
         async with AsyncExitStack() as held:
             for supervisor in supervisors:
                 await held.enter_async_context(supervisor.process)
@@ -91,7 +92,8 @@ class BadDisk:
             self._rng.shuffle(others)
             if self._rng.random() < 0.25:
                 others = []
-            away, intact = others[: len(others) // 2], others[len(others) // 2 :]
+            away = others[: len(others) // 2]
+            intact = others[len(others) // 2 :]
             await _kill(away)
             await trio.sleep(self._rng.choice(_AWAY_S))
             await _kill([victim, *intact])

@@ -110,7 +110,8 @@ class Publisher(Actor):
         return batch
 
     def _event(self) -> Event:
-        r, now_ms = self.random, self.world.now_ms
+        r = self.random
+        now_ms = self.world.now_ms
         ahead_ms = r.choice((-1000, 0, 1, 50, *[r.randint(0, self.world.swarm.horizon_ms)] * 4))
         due_ms = None if r.random() < 0.1 else self.world.soon(ahead_ms)
         if r.random() < 0.03:
@@ -281,7 +282,9 @@ class Clerk(Actor):
         if event is None:
             return
         soon_ms = self.world.soon(self.random.randint(0, self.world.swarm.horizon_ms))
-        topic, message_id, key = TOPIC, event.message_id or "", event.key
+        topic = TOPIC
+        message_id = event.message_id or ""
+        key = event.key
         group = self.random.choice(self.world.swarm.groups)[0]
         actions: list[tuple[float, Callable[[], Awaitable[object]]]] = [
             (6, lambda: db.cancel(topic, message_id, key=key)),
@@ -329,7 +332,8 @@ class Withdrawer(Actor):
                     await self._withdraw(db)
 
     async def _withdraw(self, db: Recorded) -> None:
-        now_ms, choice = self.world.now_ms, self.random.random()
+        now_ms = self.world.now_ms
+        choice = self.random.random()
         due = [one for one in self._event_pool.events[-200:] if (one.schedule_ts or 0) <= now_ms]
         group = self.random.choice(self.world.swarm.groups)[0]
         if choice < 0.1:

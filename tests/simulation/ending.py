@@ -179,7 +179,8 @@ class Ending:
 
     async def _check_latency(self, db: Recorded) -> None:
         """Wait for vanished members to time out, then publish events that must arrive on time."""
-        world, settings = self._world, self._world.swarm.settings
+        world = self._world
+        settings = self._world.swarm.settings
         await trio.sleep((settings["idle_timeout_ms"] + settings["ack_timeout_ms"]) / 1000)
         # With one credit, each delivery waits for the previous ack.
         bound_ms = _PUNCTUAL_MS + round(_EVENTS * 1000 * self._settling_s)
@@ -196,7 +197,8 @@ class Ending:
             self._world.recorder.saw("healthy", seen)
 
     async def _drain(self, db: Recorded) -> None:
-        began_s, most = trio.current_time(), 0
+        began_s = trio.current_time()
+        most = 0
         with trio.move_on_after(self.bound_ms / 1000) as patience:
             while True:
                 left, lag = await self._left(db)
@@ -217,7 +219,9 @@ class Ending:
 
     async def _left(self, db: Recorded) -> tuple[list[str], int]:
         """Return a description of each lagging group, and the total known lag."""
-        left, lag, world = list[str](), 0, self._world
+        left = list[str]()
+        lag = 0
+        world = self._world
         for name, _, _ in world.swarm.groups:
             try:
                 info = await db.group(TOPIC, name)

@@ -28,7 +28,8 @@ class KeysClient(Actor):
     ) -> None:
         """Without `pause_s`, the step is a consumer, which goes on to the end of the run."""
         super().__init__(world, step.__name__)
-        self._step, self._pause_s = step, pause_s
+        self._step = step
+        self._pause_s = pause_s
         self.has_to_finish = pause_s is not None
 
     async def work(self) -> None:

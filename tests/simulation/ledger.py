@@ -101,7 +101,8 @@ class Ledger:
 
     async def check(self, db: Client) -> None:
         """Check everything, once all clocks are right and the publisher has stopped."""
-        violation, healed_ms = self._world.violation, self._world.now_ms
+        violation = self._world.violation
+        healed_ms = self._world.now_ms
         kept = {n: one for n, one in self._events.items() if one.is_acked and not one.may_be_lost}
         missing = [name for name, event in kept.items() if event.due_ms <= healed_ms]
         has_run = False

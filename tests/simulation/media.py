@@ -25,7 +25,8 @@ def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     if not places:
         return
     path, size = random.choice(places)
-    disk, position = supervisor.computer.disk, random.randrange(size)
+    disk = supervisor.computer.disk
+    position = random.randrange(size)
     damage = random.choice((disk.break_sector, disk.flip_bit))
     if damage == disk.break_sector:
         supervisor.excused = True  # an append to that block fails, which stops the node

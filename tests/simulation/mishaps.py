@@ -143,7 +143,8 @@ class _Mishaps:
         """Start one node without its volume, or all but one while that is down."""
         down = empty = [self._all[0] if self._is_grown else self._rng.choice(self._all)]
         if self._world.is_cluster and not self._is_grown and self._rng.random() < 0.5:
-            down, empty = self._all, self._rng.sample(self._all, len(self._all) - 1)
+            down = self._all
+            empty = self._rng.sample(self._all, len(self._all) - 1)
         await self.kill(down)
         volumes = [one.mount() for one in empty]
         for one in empty:

@@ -100,7 +100,9 @@ class Nemesis:
         """Restore all links, disks and clocks, and make sure that every node is running."""
         network = self._world.network
         for way, link in network.links():
-            link.jitter_s, link.latency_s, link.bytes_per_s = 0.0001, 0.0002, 50e6
+            link.jitter_s = 0.0001
+            link.latency_s = 0.0002
+            link.bytes_per_s = 50e6
             if link.blocked:
                 network.block(*way, False)
         for supervisor in self.supervisors:
@@ -215,13 +217,15 @@ class Nemesis:
             wire.breaks_after = self._rng.choice((0, 1, 3, 5, self._rng.randrange(3000)))
 
     async def _block_link(self) -> None:
-        supervisor, actor = self._any(), self._rng.choice(self._actors).name
+        supervisor = self._any()
+        actor = self._rng.choice(self._actors).name
         ways = _between(actor, supervisor.computer.name)
         one = self._rng.choice((0, 1, 2))
         await self._block(supervisor, ways if one == 2 else [ways[one]], self._for_s(0.5, 3, 12))
 
     async def _slow_link(self) -> None:
-        supervisor, actor = self._any(), self._rng.choice(self._actors).name
+        supervisor = self._any()
+        actor = self._rng.choice(self._actors).name
         await self._slow(supervisor, _between(actor, supervisor.computer.name))
 
     async def _stall(self) -> None:
@@ -271,7 +275,8 @@ class Nemesis:
                 link.bytes_per_s = self._rng.choice((5e3, 1e5, 50e6))
             await trio.sleep(self._rng.uniform(0.5, 6))
             for link, (latency_s, bytes_per_s) in zip(links, before, strict=True):
-                link.latency_s, link.bytes_per_s = latency_s, bytes_per_s
+                link.latency_s = latency_s
+                link.bytes_per_s = bytes_per_s
 
     # ---- clocks and clients ------------------------------------------------------------------
 

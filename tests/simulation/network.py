@@ -312,7 +312,8 @@ class Network:
         Raises:
             ConnectionRefusedError: the port has no listener.
         """
-        there, back = self.link(source, target), self.link(target, source)
+        there = self.link(source, target)
+        back = self.link(target, source)
         await trio.sleep(there.latency_s + back.latency_s)
         if there.blocked or back.blocked or target in self._powered_off:
             await trio.sleep_forever()

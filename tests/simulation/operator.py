@@ -49,7 +49,8 @@ class Operator(Actor):
                 await trio.sleep(_POLL_S)
 
     async def _operate(self, db: Recorded) -> None:
-        cluster, to = db.client.cluster, self.random.choice(self.world.computers).name
+        cluster = db.client.cluster
+        to = self.random.choice(self.world.computers).name
         partition = self.random.randrange(self.world.swarm.partitions)
         actions: list[tuple[float, str, Callable[[], Awaitable[object]]]] = [
             (4, "transfer", lambda: cluster.transfer(to, topic=TOPIC, partition=partition)),

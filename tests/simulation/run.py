@@ -109,7 +109,9 @@ def run(
     except BaseException as error:
         if not _is_endless(error):
             raise
-        history, checked, violations = b"", {}, [f"livelock at {clock.current_time()} s"]
+        history = b""
+        checked = {}
+        violations = [f"livelock at {clock.current_time()} s"]
     finally:
         gc.enable()
     trace.close(history)
@@ -283,7 +285,8 @@ def _logged_exception(record: logging.LogRecord) -> BaseException | None:
 
 @contextmanager
 def _capture_errors() -> Iterator[_ErrorLog]:
-    handler, logger = _ErrorLog(), logging.getLogger("chronosdb")
+    handler = _ErrorLog()
+    logger = logging.getLogger("chronosdb")
     propagated = logger.propagate
     logger.addHandler(handler)
     logger.propagate = False

@@ -13,7 +13,8 @@ from tests.support.data_loss import segment_files, truncate_logs
 
 async def shorten_log(world: World, supervisor: Supervisor, random: Random) -> None:
     """Cut the logs while the node is down. If it refuses to start, put the files back."""
-    computer, data_dir = supervisor.computer, DataDir(DATA_DIR)
+    computer = supervisor.computer
+    data_dir = DataDir(DATA_DIR)
     disk = computer.disk
     async with supervisor.process:
         await supervisor.examine()

@@ -47,7 +47,8 @@ class SickDisk:
         until_s = began_s + self._rng.choice((1, 4, 8, 13))
         for one in victims:
             one.saw("fault", what="stall", on=True)
-            one.computer.sick_until_s, one.computer.sync_s = until_s, sync_s
+            one.computer.sick_until_s = until_s
+            one.computer.sync_s = sync_s
         await trio.sleep_until(until_s - 0.001)
         if sync_s == inf and began_s > self._ended_s + _RECOVERY_S:
             self._check_stepped_aside(victims[0].computer)
@@ -59,7 +60,8 @@ class SickDisk:
 
     def _check_stepped_aside(self, sick: Computer) -> None:
         """Check that a hung node leads nothing, in runs where no other fault can prevent that."""
-        world, swarm = self._world, self._world.swarm
+        world = self._world
+        swarm = self._world.swarm
         if not world.is_cluster or swarm.operated_s or swarm.faults.keys() - {SICK_DISK}:
             return
         if sick.node is None or sick.node._env.disk_watch.waiting_s() < _ASIDE_S:

@@ -17,7 +17,8 @@ from tests.simulation.world import World
 _FAULT_S: Final = 12.0
 _STUCK_S: Final = 9.0
 #: A container with a quarter of a CPU runs for the first time, and is stopped for the second.
-_RUN_S, _THROTTLED_S = 0.025, 0.075
+_RUN_S = 0.025
+_THROTTLED_S = 0.075
 
 
 @final

@@ -41,7 +41,8 @@ class Steerer(Actor):
         if mode == "fair" and self.random.random() < 0.6:
             key_rate = self.random.choice((None, 0.7, 3, 20))
             return {"key_rate": key_rate, "key_concurrency": self.random.choice((None, 1, 3))}
-        rate, concurrency = self.random.choice((None, 0.7, 3, 20)), self.random.choice((None, 1, 3))
+        rate = self.random.choice((None, 0.7, 3, 20))
+        concurrency = self.random.choice((None, 1, 3))
         return {"rate": rate, "concurrency": concurrency}
 
     async def _free(self, group: str, mode: str) -> bool:

@@ -121,7 +121,8 @@ class Supervisor:
         """
         while not self.scrapped:
             self.saw("start")
-            self.excused, self._serves = self.computer.disk.armed, False
+            self.excused = self.computer.disk.armed
+            self._serves = False
             self.was_full = self.computer.disk.capacity < DISK_CAPACITY
             try:
                 self.computer.launch()

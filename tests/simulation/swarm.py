@@ -188,17 +188,12 @@ def _long(seed: int, nodes: int) -> Swarm:
         payload_max = 20  # A batch must fit in a segment.
     # Separate generators let options be added without changing a seed's other choices.
     more = Random(f"{seed} more")
-    # Keep a few timers in memory, a few seconds' worth, or all of them.
-    settings["dedup_cache_bytes"] = Random(f"{seed} filters").choice((0, 1024, 64 << 20))
-    settings["memory_budget_bytes"] = Random(f"{seed} wheel").choice((64, 512, 4096, 64 << 20))
-    timing = Random(f"{seed} tick")
-    settings["tick_ms"] = timing.choice((1, 1, 7, 100))
-    settings["wheel_size"] = timing.choice((16, 128, 256, 4096))
-    # Expired events are settled only after this, which the end of a run waits for.
-    settings["clock_trust_after_ms"] = Random(f"{seed} trust").choice((0, 3_000))
+    settings |= _memory_and_time_settings(seed)
     if more.random() < 0.15 and nodes == 1:
         settings |= {"fsync": "periodic", "fsync_interval_ms": more.choice((5, 200, 2_000))}
-    topic, operated_s, hasty = _topic(more), 0.0, 0.0
+    topic = _topic(more)
+    operated_s = 0.0
+    hasty = 0.0
     if nodes > 1:
         together = Random(f"{seed} cluster")
         settings |= _cluster_settings(together) | {"auto_rebalance": seed % 5 < 2}
@@ -239,6 +234,19 @@ def _long(seed: int, nodes: int) -> Swarm:
         withdrawals=seed % 7 == 4,
         long_jobs=Random(f"{seed} jobs").choice((0, 0.1, 0.7)),
     )
+
+
+def _memory_and_time_settings(seed: int) -> dict[str, Any]:
+    settings: dict[str, Any] = {}
+    # Keep a few timers in memory, a few seconds' worth, or all of them.
+    settings["dedup_cache_bytes"] = Random(f"{seed} filters").choice((0, 1024, 64 << 20))
+    settings["memory_budget_bytes"] = Random(f"{seed} wheel").choice((64, 512, 4096, 64 << 20))
+    timing = Random(f"{seed} tick")
+    settings["tick_ms"] = timing.choice((1, 1, 7, 100))
+    settings["wheel_size"] = timing.choice((16, 128, 256, 4096))
+    # Expired events are settled only after this, which the end of a run waits for.
+    settings["clock_trust_after_ms"] = Random(f"{seed} trust").choice((0, 3_000))
+    return settings
 
 
 def _settings(r: Random) -> dict[str, Any]:

@@ -25,7 +25,8 @@ def network() -> Network:
     one = Network(Trace(trio.current_time), Random(0), short_reads=0)
     for way in (("a", "b"), ("b", "a")):
         link = one.link(*way)
-        link.latency_s, link.jitter_s = 1.0, 0.0
+        link.latency_s = 1.0
+        link.jitter_s = 0.0
     return one
 
 
@@ -103,7 +104,8 @@ async def test_a_close_arrives_after_the_sent_data(network: Network) -> None:
 @in_virtual_time
 async def test_a_machine_listens_on_several_ports(network: Network) -> None:
     node = network.interface("b")
-    [clients], [peers] = await node.listen("b", 9000), await node.listen("b", 9001)
+    [clients] = await node.listen("b", 9000)
+    [peers] = await node.listen("b", 9001)
     here = await network.interface("a").open_stream("b", 9001)
     there = await peers.accept()
     await here.send_all(b"peer")

@@ -11,7 +11,8 @@ from tests.support.stopped_tasks import Process
 @in_virtual_time
 async def test_a_paused_process_runs_its_expired_timers_on_resume() -> None:
     """Child tasks pause too, while other processes keep running."""
-    process, seen = Process(), list[tuple[str, float]]()
+    process = Process()
+    seen = list[tuple[str, float]]()
 
     async def tick(name: str) -> None:
         while True:
@@ -38,7 +39,8 @@ async def test_a_paused_process_runs_its_expired_timers_on_resume() -> None:
 
 @in_virtual_time
 async def test_a_task_cancelled_while_paused_ends_on_resume() -> None:
-    process, ended = Process(), trio.Event()
+    process = Process()
+    ended = trio.Event()
 
     async def wait(scope: trio.CancelScope) -> None:
         with scope:

@@ -12,7 +12,8 @@ SEEDS = range(400)
 @pytest.mark.parametrize("trouble_s", [4.0, 20.0])
 def test_a_short_run_has_the_same_faults_more_often(trouble_s: float) -> None:
     for seed in SEEDS:
-        long, short = swarm(seed, 3, 60.0), swarm(seed, 3, trouble_s)
+        long = swarm(seed, 3, 60.0)
+        short = swarm(seed, 3, trouble_s)
         assert short.faults.keys() == long.faults.keys()
         assert all(short.faults[kind] < long.faults[kind] for kind in long.faults)
 

@@ -44,7 +44,8 @@ async def test_the_event_loop_runs_between_disk_calls() -> None:
         await trio.sleep(1)
         assert disk.size("/f") == 4
         assert results == []
-    assert (results, trio.current_time()) == (["done"], 3.0)
+    assert results == ["done"]
+    assert trio.current_time() == 3.0
     threads.close()
 
 
@@ -70,7 +71,8 @@ async def test_a_kill_stops_the_worker_immediately() -> None:
             await trio.sleep(1.5)
             threads.kill()
             life.cancel()
-    assert (disk.calls, disk.size("/f") < 4) == (["open"], True)
+    assert disk.calls == ["open"]
+    assert disk.size("/f") < 4
     assert trio.current_time() == 1.5
     with pytest.raises(PowerCut):
         await threads.run(write_and_sync, disk)

@@ -177,7 +177,8 @@ class _Worker:
 
     def result(self) -> Any:
         """Return the work's result, or raise its exception."""
-        value, error = self._value, self._error
+        value = self._value
+        error = self._error
         self._value = self._error = None
         if error is not None:
             raise error

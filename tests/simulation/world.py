@@ -202,7 +202,8 @@ class World:
         return self.computers[-1]
 
     def _computer(self, name: str, others: Sequence[str]) -> Computer:
-        rng, most_ms = self._clock_rng, _SYNCHRONIZED_MS
+        rng = self._clock_rng
+        most_ms = _SYNCHRONIZED_MS
         apart_ms = rng.randint(-most_ms, most_ms) if self.is_cluster else 0
         own = {**ALLOW, "erasure_delay_ms": 500} if self.swarm.keys else {}
         if self.swarm.entrances:

@@ -47,7 +47,8 @@ def main(seeds, nodes, jobs, shrunk, table):
     """Run one program for each seed, and print a short one for each kind of disagreement."""
     spans = [part.split("..") for part in seeds.split(",")]
     seeds = [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
-    failed, reached = defaultdict(list), Counter()
+    failed = defaultdict(list)
+    reached = Counter()
     _prepare()
     with ProcessPoolExecutor(jobs, initializer=_prepare) as pool:
         results = (pool.map if jobs > 1 else map)(partial(_try, int(nodes)), seeds)

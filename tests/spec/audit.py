@@ -28,7 +28,8 @@ def expect(subject, found, allowed):
 
 async def eventually(check, *args):
     """Repeat a check of something that happens in the background, until it passes."""
-    pause_s, deadline_s = 0.1, trio.current_time() + PATIENCE_S
+    pause_s = 0.1
+    deadline_s = trio.current_time() + PATIENCE_S
     while True:
         try:
             return await check(*args)
@@ -107,7 +108,8 @@ async def raced(world, model, first, stored):
 
 async def fetched(world, model, partition):
     """Check what a Kafka consumer reads from the start of a partition."""
-    found, events = {}, model.fired[partition]
+    found = {}
+    events = model.fired[partition]
     offset = next((n for n, event in enumerate(events) if not event.removable), len(events))
     async with world.kafka(partition) as raw:
         while offset < len(events):

@@ -24,7 +24,9 @@ class Subscriber:
     """A native member of a group, whose buffer takes all that the node sends."""
 
     def __init__(self, world, nursery, group):
-        self._world, self._nursery, self._group = world, nursery, group
+        self._world = world
+        self._nursery = nursery
+        self._group = group
         self._events = None
 
     @property
@@ -34,7 +36,8 @@ class Subscriber:
     async def _subscribe(self, task_status):
         group = self._group
         async with self._world.db.consume(TOPIC, group=group.name, mode=group.mode) as events:
-            self._leave, self._left = trio.Event(), trio.Event()
+            self._leave = trio.Event()
+            self._left = trio.Event()
             task_status.started(events)
             await self._leave.wait()
         self._left.set()
@@ -76,7 +79,8 @@ class Puller:
     is_open = False
 
     def __init__(self, world, _nursery, group):
-        self._http, self._group = Http(world), group
+        self._http = Http(world)
+        self._group = group
 
     async def _post(self, action, body):
         return (await self._http.send("POST", f"/groups/{self._group.name}/{action}", body=body))[1]

@@ -3,18 +3,47 @@
 from __future__ import annotations
 
 STATES = (
-    *("pending", "waiting", "buffered", "running", "retrying", "acked", "dead"),
-    *("cancelled", "withdrawn", "expired", "erased", "compacted"),
+    "pending",
+    "waiting",
+    "buffered",
+    "running",
+    "retrying",
+    "acked",
+    "dead",
+    "cancelled",
+    "withdrawn",
+    "expired",
+    "erased",
+    "compacted",
 )
 #: These settle a delivery that a consumer holds.
 _SETTLING = ("ack", "nack", "release", "transact")
 OPERATIONS = (
-    *("publish", "replace", "keep", "get", "reschedule", "erase", "retry_now", "receive"),
-    *("replace until started", "keep until started"),
-    *("cancel", "cancel queued", "cancel retries"),
-    *("cancel_where", "cancel_where queued", "cancel_where retries", "restore"),
+    "publish",
+    "replace",
+    "keep",
+    "get",
+    "reschedule",
+    "erase",
+    "retry_now",
+    "receive",
+    "replace until started",
+    "keep until started",
+    "cancel",
+    "cancel queued",
+    "cancel retries",
+    "cancel_where",
+    "cancel_where queued",
+    "cancel_where retries",
+    "restore",
     *_SETTLING,
-    *("create_group", "reset_group", "pause_group", "limit_keys", "advance", "restart", "audit"),
+    "create_group",
+    "reset_group",
+    "pause_group",
+    "limit_keys",
+    "advance",
+    "restart",
+    "audit",
 )
 #: A held event has fired, and is kept for its group. Its other states are those in a second group.
 #: It expires only in a jump of the clock, which ends its lease, and a program then drops it.

@@ -141,7 +141,8 @@ class Blocking(Native):
     """The blocking client. The event loop waits for its thread, so that no virtual time is lost."""
 
     async def _call(self, method, *args, **options):
-        started, results = SimpleQueue(), []
+        started = SimpleQueue()
+        results = []
 
         def run(db):
             try:
@@ -186,7 +187,8 @@ class Http:
 
     async def publish(self, effect):
         content = effect.content
-        query, body = _pending_options(effect), http_event(content)
+        query = _pending_options(effect)
+        body = http_event(content)
         status, done = await self.send("POST", "/events", query, body, may_fail={400, 409})
         if status >= 400:
             return "conflict" if status == 409 else "invalid"
@@ -306,7 +308,8 @@ async def commit(block, effect):
 
 @contextmanager
 def _warnings():
-    records, handler = [], logging.Handler(logging.WARNING)
+    records = []
+    handler = logging.Handler(logging.WARNING)
     handler.emit = records.append
     logger = logging.getLogger("chronosdb.transaction")
     logger.addHandler(handler)

@@ -143,7 +143,8 @@ class Generator:
 
     def steps(self, rules, count):
         """Yield the steps of a program, each after the previous one has run."""
-        self._model, self._states = rules.model, rules.states
+        self._model = rules.model
+        self._states = rules.states
         if self._theme.group or self._random.random() < 0.85:
             first = self._create_group() | self._theme.group
             is_refused = first["mode"] == "ordered" and first["consumer"] != "native"
@@ -219,7 +220,8 @@ class Generator:
         return self._pick(*[one for one in events if state in self._states(one)] or events)
 
     def _content(self, *, is_kafka=False):
-        number, is_limited = len(self._published) + 1, self._model.max_pending
+        number = len(self._published) + 1
+        is_limited = self._model.max_pending
         fields = {"id": self._pick(*IDS, f"e{number}", f"e{number}", f"e{number}")}
         fields |= {"key": self._pick(*self._keys), "number": number}
         if self._random.random() < (0.8 if is_limited else self._theme.later):
@@ -293,7 +295,8 @@ class Generator:
         return {"via": self._via("transaction"), **self._target(), "at": at}
 
     def _cancel_where(self):
-        key, end = self._pick(*self._keys), self._pick(None, None, self._later() + 0.25)
+        key = self._pick(*self._keys)
+        end = self._pick(None, None, self._later() + 0.25)
         reach = self._pick("pending", "queued", "retries")
         return {"via": self._via(), "key": key, "end": end, "reach": reach}
 

@@ -383,7 +383,8 @@ class Model:
         return content.at is None and content.expires is not None and content.expires <= self.now
 
     def _store(self, content, partition, only_for=None, *, fires=True):
-        log, due = self.logs[partition], self.now if content.at is None else content.at
+        log = self.logs[partition]
+        due = self.now if content.at is None else content.at
         log.append(event := Event(content, partition, len(log), self.now, due, only_for))
         if fires:
             self._fire()
@@ -391,7 +392,8 @@ class Model:
 
     def _fire(self):
         for event in self.pending(end=self.now + 0.25):
-            event.state, event.ended = "fired", self.now
+            event.state = "fired"
+            event.ended = self.now
             self.fired[event.partition].append(event)
             for group in self.groups.values():
                 group.outcomes[event] = Outcome()
@@ -426,7 +428,8 @@ class Model:
         self.cancel(message_id, key, events=list(events))
 
     def reschedule(self, message_id, key, at):
-        due, events = self.now if at is None else at, self.matches(message_id, key)
+        due = self.now if at is None else at
+        events = self.matches(message_id, key)
         if any(self.outlives(event, due) for event in events):
             return {"invalid"}
         names = {"pending": "rescheduled", "cancelled": "cancelled", "fired": "already_fired"}
@@ -457,14 +460,17 @@ class Model:
             is_unsure = self.is_expired(event) or event.removable
             if self._takers(event, reach) or not self.groups:
                 self._withdraw(event, reach)
-                least, most = least + (not is_unsure), most + 1
+                least = least + (not is_unsure)
+                most = most + 1
             elif event.only_for:  # Other groups count until they have passed over it.
                 most += 1
         return range(least, most + 1)
 
     def _cancel(self, event):
         if event.state == "pending":
-            event.state, event.ended, event.cancel_step = "cancelled", self.now, self.step
+            event.state = "cancelled"
+            event.ended = self.now
+            event.cancel_step = self.step
 
     def restorable(self, since_step, key):
         """Return the events cancelled from that step on that can be restored, overdue or not."""
@@ -638,7 +644,8 @@ class Model:
         """Return the events that a consumer may get next."""
         if group.paused or len(self.running(group)) >= (group.concurrency or float("inf")):
             return []
-        found, lines = [], set()
+        found = []
+        lines = set()
         for event in self.unfinished(group):
             outcome = group.outcomes[event]
             line = event.partition, event.key if group.mode in {"keyed", "fair"} else None
@@ -704,7 +711,8 @@ class Model:
             outcome.state = "dead"
             self.letters.append(Letter(event.content, group.name, event, outcome, reason))
         else:
-            outcome.state, outcome.retry_at = "retrying", retry_at
+            outcome.state = "retrying"
+            outcome.retry_at = retry_at
             outcome.attempt = outcome.logged_attempt = outcome.attempt + 1
 
     def release(self, group, event, *, started=True):
@@ -723,7 +731,8 @@ class Model:
             sure = [one for one in sure if group.outcomes[one].retry_at > self.now]
         for event in events:
             outcome = group.outcomes[event]
-            outcome.retry_at, outcome.logged_attempt = 0, outcome.attempt
+            outcome.retry_at = 0
+            outcome.logged_attempt = outcome.attempt
         return range(len(sure), len(events) + 1)
 
     def change_leader(self, partition, resumed):
@@ -758,7 +767,8 @@ class Model:
 
     def redrive_letter(self, letter):
         """Publish a dead letter that has a key to all groups, under a new id."""
-        old, letter.listed = letter.content, False
+        old = letter.content
+        letter.listed = False
         at = old.at if letter.event is None and (old.at or 0) > self.now else None
         self._store(Content(None, old.key, old.number, at), self.home(None, old.key))
 
@@ -776,7 +786,8 @@ class Model:
                     group.outcomes[event].state = "withdrawn"
             event.erased = event.withdrawn = True
         for letter in letters:
-            letter.erased, letter.listed = True, False
+            letter.erased = True
+            letter.listed = False
         self.effects = deque(
             effect
             for effect in self.effects
@@ -859,7 +870,8 @@ class Model:
 
     def saw_fired(self, seen):
         """Learn which fired events are still stored. Return those that are wrongly missing."""
-        missing, self._unmet = [], []
+        missing = []
+        self._unmet = []
         for event in (event for fired in self.fired for event in fired if not event.erased):
             event.removed = event not in seen
             if not event.removed:

@@ -80,7 +80,8 @@ def shrink(program, error):
         for start in reversed(range(0, count, size)):
             shorter = replace(program, steps=program.steps[:start] + program.steps[start + size :])
             if (found := _error_of(shorter)) and kind_of(found) == kind_of(error):
-                program, error = shorter, found
+                program = shorter
+                error = found
         if size == 1 and len(program.steps) == count:
             return program, error
         size = max(1, size // 2)

@@ -28,7 +28,8 @@ CALLS_PER_EVENT = 300
 
 class Rules:
     def __init__(self, world, nursery, settings, coverage):
-        self.world, self.model = world, Model(settings)
+        self.world = world
+        self.model = Model(settings)
         self._nursery = nursery
         #: Counts (operation, state of its event).
         self._coverage = coverage
@@ -46,7 +47,8 @@ class Rules:
         self._cancel_ids = {}
 
     async def begin(self):
-        settings, window_ms = self.model.settings, round(self.model.settings.window * HOUR_MS)
+        settings = self.model.settings
+        window_ms = round(self.model.settings.window * HOUR_MS)
         cleanup = {
             "keep": {},
             "delete": {"retention_ms": window_ms},
@@ -67,7 +69,8 @@ class Rules:
 
     async def step(self, name, arguments):
         """Run a step, and wait for what it causes in the background."""
-        model, had_effects = self.model, len(self.model.effects)
+        model = self.model
+        had_effects = len(self.model.effects)
         model.step += 1
         self._began_ms[model.step] = to_ms(trio.current_time() / 3600) - 10
         await getattr(self, name)(**arguments)
@@ -111,7 +114,8 @@ class Rules:
             return {event.state}
         states = set()
         for group in model.groups.values():
-            consumer, state = self._consumers.get(group.name), model.state(group, event)
+            consumer = self._consumers.get(group.name)
+            state = model.state(group, event)
             is_buffered = consumer and consumer.is_open and event in model.deliverable(group)
             states.add("buffered" if is_buffered else state)
         return states
@@ -127,7 +131,8 @@ class Rules:
     # ---- events ------------------------------------------------------------------------------
 
     async def publish(self, via, replace=False, keep=False, partition=0, **fields):
-        content, model = Content(**fields), self.model
+        content = Content(**fields)
+        model = self.model
         effect = Effect("replace" if replace else "keep" if keep else "publish", content)
         if via != "transaction" and model.is_full_for(effect):
             return
@@ -150,7 +155,8 @@ class Rules:
 
     async def late_burst(self, calls, hours):
         """Make some calls for one id and key in a transaction, and commit it hours later."""
-        model, called = self.model, self.model.now
+        model = self.model
+        called = self.model.now
         effects = [Effect(verb, Content(**fields)) for verb, fields in calls]
         first = effects[0].content
         is_displaced = any(
@@ -229,7 +235,8 @@ class Rules:
         return any(key in {None, one.key} for one in events)
 
     async def reschedule(self, via, id, key, at):  # noqa: A002
-        model, events = self.model, self.model.matches(id, key)
+        model = self.model
+        events = self.model.matches(id, key)
         if len(events) > 1 and any(model.outlives(one, at or model.now) for one in events):
             return  # The others may or may not move.
         if at is None and any(one.content.id == id for one in model.effects):
@@ -259,7 +266,8 @@ class Rules:
 
     async def restore(self, via, steps, key, overdue, dry_run, *, by_id=False):
         """Restore what the last few `steps` have cancelled, or `by_id` the last bulk cancel."""
-        model, since = self.model, max(0, self.model.step - steps)
+        model = self.model
+        since = max(0, self.model.step - steps)
         cancels = {"since": self._began_ms[since]}
         by_id = by_id and bool(self._cancel_ids)
         if by_id:
@@ -373,7 +381,8 @@ class Rules:
         letters = [one for one in model.listed_letters() if one.content.id == id]
         if len(letters) != 1:
             return
-        [letter], count = letters, 1
+        [letter] = letters
+        count = 1
         is_change = letter.group in {"(cancel)", "(reschedule)"}
         if action == "redrive" and (is_change or not letter.content.key or model.max_pending):
             return
@@ -392,7 +401,8 @@ class Rules:
         """Take the next event, and return it. One must arrive if the model has any."""
         if (consumer := self._consumers.get(group)) is None:
             return None
-        model, own = self.model, self.model.groups[group]
+        model = self.model
+        own = self.model.groups[group]
         self._cover("receive", model.events)
         allowed = {(one.partition, one.offset): one for one in model.deliverable(own)}
         is_owed = model.is_owed(own)
@@ -438,10 +448,12 @@ class Rules:
 
     async def nack(self, group, index, hours=0, counts=True, final=False):
         event, got = self._take_held(group, index, "nack")
-        model, own = self.model, self.model.groups.get(group)
+        model = self.model
+        own = self.model.groups.get(group)
         if event and (event.erased or own.outcomes[event].state == "running"):
             self._failures += 1
-            reason, delay = f"<failure {self._failures}>", max(0, hours - 0.5)
+            reason = f"<failure {self._failures}>"
+            delay = max(0, hours - 0.5)
             await self._consumers[group].nack(got, reason, delay * 3600, counts, final)
             retry_at = delay and model.now + delay
             model.fail(own, event, reason, retry_at=retry_at, counts=counts, final=final)
@@ -455,7 +467,8 @@ class Rules:
 
     async def transact(self, group, index, verb, **fields):
         """Ack a delivery together with an effect. An erased event's lease has ended."""
-        model, own = self.model, self.model.groups.get(group)
+        model = self.model
+        own = self.model.groups.get(group)
         effect = Effect(verb, Content(**fields))
         if not own or own.consumer != "native" or model.max_pending or model.effects:
             return
@@ -474,7 +487,8 @@ class Rules:
 
     async def flood(self, group):
         """Check that a limited group passes over many expired events at little cost each."""
-        model, own = self.model, self.model.groups.get(group)
+        model = self.model
+        own = self.model.groups.get(group)
         if self.world.cluster or not own or own.consumer != "http" or len(model.events) > FLOOD:
             return
         await self.limit_group("native", group, 5, None)

@@ -36,7 +36,8 @@ def advance(hours):
     return step("advance", hours=hours)
 
 
-RECEIVE, AUDIT = step("receive", group="g"), step("audit")
+RECEIVE = step("receive", group="g")
+AUDIT = step("audit")
 ERASE = step("erase", via="native", key="ann")
 
 
@@ -85,7 +86,8 @@ def test_an_erasure_reaches_an_event_whose_rescheduling_is_forgotten():
 
 
 def test_a_release_leaves_the_event_in_another_groups_buffer():
-    other, release = step("receive", group="h"), step("release", group="g", index=0)
+    other = step("receive", group="h")
+    release = step("release", group="g", index=0)
     check(group(), group(name="h"), other, publish(1), RECEIVE, release, other, RECEIVE)
 
 

@@ -57,7 +57,8 @@ def test_a_cluster_agrees_with_the_model(seed):
 
 
 def test_a_seed_always_gives_the_same_program():
-    first, second = Counter(), Counter()
+    first = Counter()
+    second = Counter()
     assert explore(7, 1, first) == explore(7, 1, second)
     assert first == second
 

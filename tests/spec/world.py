@@ -60,7 +60,8 @@ class World:
 
     def api(self):
         """Return an HTTP client of the next running node."""
-        running, self._turn = [one for one in self.machines if one.running], self._turn + 1
+        running = [one for one in self.machines if one.running]
+        self._turn = self._turn + 1
         return Api(running[self._turn % len(running)])
 
     async def leader(self, partition):

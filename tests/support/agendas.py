@@ -8,7 +8,8 @@ from chronosdb.node.runtime.signal import Signal
 
 class DrivenAgenda:
     def __init__(self, clock):
-        self._clock, wake = clock, Signal()
+        self._clock = clock
+        wake = Signal()
         self.agenda = Agenda(clock, wake)
         self.run = partial(clock.drive, self.turn, wake)
 

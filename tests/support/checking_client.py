@@ -56,7 +56,8 @@ class CheckingClient:
             client = await self.node.connect()
             await client.create_topic()
             await client.subscribe(GROUP)
-            self.client, self.last_first = client, -1
+            self.client = client
+            self.last_first = -1
 
     async def publish(self, *rows: Row) -> None:
         """Publish events, checking that a previously acked id keeps its offset (I5)."""
@@ -132,7 +133,9 @@ class CheckingClient:
     def _check(self, d: Delivery) -> None:
         row = self.sent.get(d.message_id)
         assert row is not None, f"I2: {d.message_id} was never published"
-        assert (d.payload, d.key or b"", d.raw_meta) == (row.payload, row.key, row.meta), "I2"
+        assert d.payload == row.payload, "I2"
+        assert (d.key or b"") == row.key, "I2"
+        assert d.raw_meta == row.meta, "I2"
         assert d.sent_ms >= d.schedule_ts, f"I3: {d.message_id} is early"
         assert self.acked.get(d.message_id, d.offset) == d.offset, f"I1: {d.message_id} has moved"
         assert d.position not in self.settled, f"I8: {d.message_id} was acked before"

@@ -41,10 +41,12 @@ class Api:
 
     async def pages(self, path, field="events", **query):
         """Return the items of all pages of a listing."""
-        items, cursor = [], ""
+        items = []
+        cursor = ""
         while cursor is not None:
             page = await self.get(path, cursor=cursor, **query)
-            items, cursor = items + page[field], page["next"]
+            items = items + page[field]
+            cursor = page["next"]
         return items
 
 

@@ -23,7 +23,8 @@ from tests.support.machines import SECRET, Machines, connect_library
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 
-_CLIENTS, _PEERS = 9000, 9001
+_CLIENTS = 9000
+_PEERS = 9001
 
 
 class Node(Machine):

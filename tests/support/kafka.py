@@ -43,7 +43,8 @@ def record_batch(*records, codec=0, sequence=None, epoch=0, producer_id=7, trans
 
 def records_in(data):
     """Decode record batches with aiokafka's codec."""
-    batches, found = MemoryRecords(bytes(data)), []
+    batches = MemoryRecords(bytes(data))
+    found = []
     while batches.has_next():
         batch = batches.next_batch()
         assert batch.validate_crc()
@@ -80,10 +81,12 @@ class RawKafka:
         return api, version, self._sent
 
     async def receive(self, api, version, correlation_id):
-        frame, schema = await self.receive_frame(), load_response_schema(API_KEYS[api], version)
+        frame = await self.receive_frame()
+        schema = load_response_schema(API_KEYS[api], version)
         header, start = entity_reader(schema.__header_schema__)(frame, 0)
         response, size = entity_reader(schema)(frame, start)
-        assert (header.correlation_id, start + size) == (correlation_id, len(frame))
+        assert header.correlation_id == correlation_id
+        assert start + size == len(frame)
         return response
 
     async def produce(self, *records, partition=0, batch=None, **options):
@@ -94,7 +97,8 @@ class RawKafka:
     async def fetch(self, offset=0, *, wait_s=0, min_bytes=1, **fields):
         """Fetch from one partition of topic "t", and return its result."""
         wanted = {"fetch_offset": offset, "partition_max_bytes": 2**20} | fields
-        topics, wait = [{"topic": "t", "partitions": [wanted]}], timedelta(seconds=wait_s)
+        topics = [{"topic": "t", "partitions": [wanted]}]
+        wait = timedelta(seconds=wait_s)
         reply = await self.request("fetch", 12, topics=topics, max_wait=wait, min_bytes=min_bytes)
         return reply.responses[0].partitions[0]
 

@@ -63,7 +63,8 @@ class Member:
 
     async def joined(self):
         response = await self.response()
-        self.id, self.generation = response.member_id, response.generation_id
+        self.id = response.member_id
+        self.generation = response.generation_id
         return response
 
     async def join(self, version=None, **fields):

@@ -32,7 +32,8 @@ class Producer:
         fields = self.identity | {"transaction_timeout": timeout}
         reply = await self.raw.request("init_producer_id", 4, **fields)
         if not reply.error_code:
-            self.id, self.epoch = reply.producer_id, reply.producer_epoch
+            self.id = reply.producer_id
+            self.epoch = reply.producer_epoch
             self.sequences.clear()
         return reply.error_code
 

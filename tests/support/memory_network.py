@@ -90,7 +90,8 @@ class Line(Stream):
     ) -> None:
         self._stream = stream
         self._hosts = hosts
-        self._here, self._there = here, there
+        self._here = here
+        self._there = there
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         await self._hosts.passage(self._here, self._there)

@@ -188,7 +188,8 @@ class RawClient:
 
     async def post_ack(self, *deliveries: Delivery) -> int:
         """Send an ack request and return its id without waiting."""
-        first, request = deliveries[0], self.number()
+        first = deliveries[0]
+        request = self.number()
         runs = array("q", [n for d in deliveries for n in (d.position, d.position + 1)])
         message = m.Ack(request, first.subscription, first.partition, memoryview(runs.tobytes()))
         await self.post(message)
@@ -263,8 +264,10 @@ class RawClient:
 
 def _deliveries(frame: m.Deliver, arrived_ms: int) -> list[Delivery]:
     batch = EventBatch(frame.batch)
-    positions, offsets = frame.positions.cast("q"), frame.offsets.cast("q")
-    published, attempts = frame.published.cast("q"), frame.attempts.cast("H")
+    positions = frame.positions.cast("q")
+    offsets = frame.offsets.cast("q")
+    published = frame.published.cast("q")
+    attempts = frame.attempts.cast("H")
     assert len(positions) == len(offsets) == len(published) == len(attempts) == batch.count
     return [
         Delivery(

@@ -9,7 +9,8 @@ class Reads:
 
     def __init__(self, monkeypatch):
         self.calls = self.nbytes = self.on_loop = 0
-        pread, run = MemoryFile.pread, InlineThreads.run
+        pread = MemoryFile.pread
+        run = InlineThreads.run
 
         def counted(file, n, pos):
             data = pread(file, n, pos)

@@ -127,7 +127,9 @@ class Receiver:
 
 async def read_request(stream):
     """Return the head and body of the next request, or None at the end of the stream."""
-    http, head, body = h11.Connection(h11.SERVER), None, b""
+    http = h11.Connection(h11.SERVER)
+    head = None
+    body = b""
     while True:
         match event := http.next_event():
             case h11.NEED_DATA:
@@ -192,8 +194,10 @@ class Internet:
 
 class _Uplink:
     def __init__(self, internet, local):
-        self.listen, self.resolve = local.listen, internet.resolve
-        self._internet, self._local = internet, local
+        self.listen = local.listen
+        self.resolve = internet.resolve
+        self._internet = internet
+        self._local = local
 
     async def open_stream(self, host, port):
         is_node = host.isalnum()

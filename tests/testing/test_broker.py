@@ -218,7 +218,8 @@ async def test_advance_returns_with_the_acks_committed(chronos_broker):
 
 async def test_time_passes_at_its_real_speed_while_a_thread_works(chronos_broker):
     async with chronos_broker.connect():
-        before_ms, before_s = chronos_broker.now_ms, time.monotonic()
+        before_ms = chronos_broker.now_ms
+        before_s = time.monotonic()
         await trio.to_thread.run_sync(time.sleep, 0.2)
         assert chronos_broker.now_ms - before_ms <= (time.monotonic() - before_s) * 1000 + 1
 
@@ -229,7 +230,8 @@ async def test_advance_does_not_wait_for_an_unrelated_thread(chronos_broker, nur
         while not await trio.to_thread.run_sync(done.wait, poll_s):
             pass
 
-    done, before_ms = threading.Event(), chronos_broker.now_ms
+    done = threading.Event()
+    before_ms = chronos_broker.now_ms
     nursery.start_soon(listen)
     await chronos_broker.advance(seconds=3)
     done.set()
@@ -238,7 +240,8 @@ async def test_advance_does_not_wait_for_an_unrelated_thread(chronos_broker, nur
 
 @pytest.mark.parametrize("after", [0, 10])
 async def test_advance_waits_for_the_thread_of_a_handler(chronos_broker, after):
-    worker, handled = Worker(), []
+    worker = Worker()
+    handled = []
 
     @worker.handler("t", group="g")
     async def handle(text: str) -> None:

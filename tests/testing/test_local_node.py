@@ -62,7 +62,8 @@ def test_a_schedule_has_each_occurrence(chronos_node):
 
 
 def test_a_worker_on_the_tests_own_event_loop_is_retried_after_an_advance(chronos_node):
-    worker, attempts = Worker(), []
+    worker = Worker()
+    attempts = []
 
     @worker.handler("t", group="g")
     async def handle(event):
@@ -83,7 +84,9 @@ def test_a_worker_on_the_tests_own_event_loop_is_retried_after_an_advance(chrono
 
 
 def test_handlers_run_at_their_own_times_if_the_advance_waits_for_them(chronos_node):
-    worker, hours, began_s = Worker(), [], time.time()
+    worker = Worker()
+    hours = []
+    began_s = time.time()
 
     @worker.handler("t", group="g")
     async def handle(event):

@@ -13,4 +13,5 @@ import pytest
 def test_the_broker_needs_neither_leveldb_nor_linux() -> None:
     command = [sys.executable, Path(__file__).with_name("without_linux.py")]
     ended = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
-    assert (ended.returncode, ended.stdout) == (0, "hello"), ended.stderr
+    assert ended.returncode == 0, ended.stderr
+    assert ended.stdout == "hello", ended.stderr

@@ -118,7 +118,8 @@ def test_nothing_undeclared_is_imported() -> None:
 
 
 def test_the_client_distribution_declares_what_the_client_imports() -> None:
-    client, full = tomllib.loads(read("client/pyproject.toml"))["project"], pyproject()["project"]
+    client = tomllib.loads(read("client/pyproject.toml"))["project"]
+    full = pyproject()["project"]
     used = {name for path in SOURCES if path.startswith("client/") for name in imported(path)}
     # The command line runs on trio through anyio. Only the setup of a cluster needs cryptography.
     needed = (used | {"trio"}) - {"cryptography"}

@@ -53,10 +53,23 @@ def test_only_seams_may_use_banned_apis() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        *("time.time", "time.time_ns", "time.monotonic", "time.sleep", "datetime.datetime.now"),
-        *("random", "os.urandom", "uuid.uuid1", "uuid.uuid4", "os.fsync", "builtins.open"),
-        *("socket", "threading", "trio.to_thread"),
-        *("msgspec.json.decode", "msgspec.msgpack.decode", "msgspec.convert"),
+        "time.time",
+        "time.time_ns",
+        "time.monotonic",
+        "time.sleep",
+        "datetime.datetime.now",
+        "random",
+        "os.urandom",
+        "uuid.uuid1",
+        "uuid.uuid4",
+        "os.fsync",
+        "builtins.open",
+        "socket",
+        "threading",
+        "trio.to_thread",
+        "msgspec.json.decode",
+        "msgspec.msgpack.decode",
+        "msgspec.convert",
     ],
 )
 def test_nondeterministic_and_unsafe_apis_are_banned(name: str) -> None:

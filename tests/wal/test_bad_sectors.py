@@ -44,7 +44,8 @@ class Replica:
             try:
                 return self.log.repair(lsn, b"".join(raws))
             except PartialRepair as needed:
-                lsn, stop = needed.start_lsn, needed.stop_lsn
+                lsn = needed.start_lsn
+                stop = needed.stop_lsn
 
 
 @pytest.mark.parametrize("blocks", [[0], [1], [1, 2], [3], [0, 1, 2, 3]])

@@ -49,8 +49,10 @@ def test_a_group_reads_back_as_it_was_written(group, start):
         assert point.mismatch(record) is None
         assert bytes(record.body) == b"".join(draft.body)
         assert record.ts_ms == max(draft.ts_ms, point.ts_ms)
-        assert (record.kind, record.epoch) == (draft.kind, draft.epoch)
-        assert (record.offsets, record.positions) == (draft.offsets, draft.positions)
+        assert record.kind == draft.kind
+        assert record.epoch == draft.epoch
+        assert record.offsets == draft.offsets
+        assert record.positions == draft.positions
         assert record.next_lsn == record.end.lsn
         point = record.end
     assert point == end

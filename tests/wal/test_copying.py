@@ -55,7 +55,8 @@ def group(drafts_: list[Draft], point: Point, synced_lsn: int) -> tuple[bytes, P
 
 def test_raw_returns_the_whole_log_in_chunks(leader):
     for max_bytes in (1, RECORD_BYTES, 200, 700, 1 << 20):
-        pieces, lsn = list[bytes](), 0
+        pieces = list[bytes]()
+        lsn = 0
         while piece := leader.raw(lsn, max_bytes):
             assert len(piece) <= max(max_bytes, RECORD_BYTES)
             pieces.append(piece)
@@ -131,7 +132,8 @@ def test_replicas_match_despite_different_segment_sizes(leader, disk, max_bytes)
         assert [record.lsn for record in copy.copy(raw)][-1] < copy.end_lsn
     assert raw_bytes(copy) == raw_bytes(leader)
     assert len(copy.segments()) > len(leader.segments())
-    assert (copy.next_offset, copy.next_position) == (leader.next_offset, leader.next_position)
+    assert copy.next_offset == leader.next_offset
+    assert copy.next_position == leader.next_position
     assert copy.last_ts_ms == leader.last_ts_ms
     copy.close()
     assert verify(disk, DIRECTORY).ok
@@ -306,7 +308,8 @@ def test_a_closed_or_read_only_log_rejects_copy(disk):
 
 
 def test_a_full_disk_copies_a_prefix_and_can_resume(leader):
-    raw, results = raw_bytes(leader), set()
+    raw = raw_bytes(leader)
+    results = set()
     for capacity in range(300, 14_000, 300):
         disk = MemoryDisk(capacity)
         copy = open_log(disk, NARROW)

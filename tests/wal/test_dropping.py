@@ -53,7 +53,8 @@ def test_segments_are_contiguous(log):
 
 
 def test_drop_removes_whole_segments_and_their_sidecars(disk, log):
-    before, records = log.segments(), records_of(log)
+    before = log.segments()
+    records = records_of(log)
     log.drop_before(before[3].start.lsn)
     assert log.segments() == before[3:]
     assert log.start_lsn == before[3].start.lsn
@@ -144,7 +145,8 @@ def test_an_unexpectedly_missing_segment_is_a_read_error(disk, log):
 
 def test_the_rebuilt_index_of_a_dropped_segment_is_not_stored(disk, log):
     records = records_of(log)
-    first, kept = log.segments()[0].start, log.segments()[3].start
+    first = log.segments()[0].start
+    kept = log.segments()[3].start
     for start in (first, kept):
         disk.unlink(f"{DIRECTORY}/{start.lsn:020d}.idx")
         log.at_offset(start.offset)
@@ -195,11 +197,13 @@ def drop_three(log: Log) -> None:
 
 
 def test_drop_on_a_full_disk_changes_nothing(disk, log):
-    before, listing = log.segments(), disk.listdir(DIRECTORY)
+    before = log.segments()
+    listing = disk.listdir(DIRECTORY)
     disk.fail_at(1, errno.ENOSPC)
     with pytest.raises(DiskFull, match="start mark"):
         drop_three(log)
-    assert (log.segments(), disk.listdir(DIRECTORY)) == (before, listing)
+    assert log.segments() == before
+    assert disk.listdir(DIRECTORY) == listing
     drop_three(log)
     assert log.segments() == before[3:]
 

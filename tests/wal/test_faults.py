@@ -113,7 +113,8 @@ def test_a_second_power_cut_at_any_call_of_recovery_loses_nothing_either():
         with pytest.raises((OSError, LogFailed)):
             workload.run()
         workload.disk.crash(Random(first))
-        n, armed = 0, False
+        n = 0
+        armed = False
         while not armed:
             disk = workload.disk.copy()
             n += 1

@@ -105,7 +105,8 @@ def test_a_new_segment_of_the_journal_takes_two_fsyncs() -> None:
 
 
 def test_a_write_back_leaves_out_the_records_of_an_unfinished_commit() -> None:
-    one, synced = Journaled(), []
+    one = Journaled()
+    synced = []
     one.log.on_synced = lambda lsn, epoch: synced.append((lsn, epoch))
     end_lsn = one.commit(b"a").next_lsn
     one.journal.append(one.log, [Draft(1, 0, [b"b"], epoch=1)], 0)

@@ -127,7 +127,8 @@ batches = st.lists(
 @settings(max_examples=60)
 @given(batches, keys, keys)
 def test_a_memory_view_is_a_sorted_dict(batches, start, stop):
-    kv, model = MemoryKV(), dict[bytes, bytes]()
+    kv = MemoryKV()
+    model = dict[bytes, bytes]()
     for puts, deletes in batches:
         kv.write(puts, deletes)
         model.update(puts)
@@ -315,7 +316,8 @@ def test_an_unusable_path_raises_a_clear_error(tmp_path):
 
 def test_every_batch_is_synced(tmp_path, monkeypatch):
     kv = LevelKV.open_or_rebuild(str(tmp_path / "views"))
-    begin, synced = kv._db.write_batch, list[bool]()
+    begin = kv._db.write_batch
+    synced = list[bool]()
 
     def write_batch(*, sync: bool = False, **options: bool) -> object:
         synced.append(sync)

@@ -33,8 +33,10 @@ def test_join_and_parent():
 
 def test_data_directory_paths():
     data = DataDir("/var/lib/chronos")
-    assert (data.lock, data.identity) == ("/var/lib/chronos/lock", "/var/lib/chronos/identity")
-    assert (data.raft, data.views) == ("/var/lib/chronos/raft", "/var/lib/chronos/views")
+    assert data.lock == "/var/lib/chronos/lock"
+    assert data.identity == "/var/lib/chronos/identity"
+    assert data.raft == "/var/lib/chronos/raft"
+    assert data.views == "/var/lib/chronos/views"
     assert data.partition("7-3") == "/var/lib/chronos/partitions/7-3"
 
 

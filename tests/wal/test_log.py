@@ -18,8 +18,12 @@ from tests.wal.logs import DIRECTORY, LOG_ID, SMALL, draft, drafts, grow, open_l
 
 
 def test_a_new_log_is_empty(log):
-    assert (log.start_lsn, log.end_lsn, log.synced_lsn) == (0, 0, 0)
-    assert (log.next_offset, log.next_position, log.last_ts_ms) == (0, 0, 0)
+    assert log.start_lsn == 0
+    assert log.end_lsn == 0
+    assert log.synced_lsn == 0
+    assert log.next_offset == 0
+    assert log.next_position == 0
+    assert log.last_ts_ms == 0
     assert records_of(log) == []
     assert log.failed is None
 
@@ -29,7 +33,9 @@ def test_appended_records_are_contiguous(log):
     assert [r.lsn for r in records] == [0, 84, 168]
     assert [r.offset for r in records] == [0, 1, 3]
     assert [r.position for r in records] == [0, 0, 1]
-    assert (log.end_lsn, log.next_offset, log.next_position) == (252, 3, 1)
+    assert log.end_lsn == 252
+    assert log.next_offset == 3
+    assert log.next_position == 1
     assert log.last_ts_ms == 3000
     assert records_of(log) == records
 
@@ -190,7 +196,8 @@ def test_close_makes_all_records_durable(log, disk):
     disk.crash()
     again = open_log(disk)
     assert records_of(again) == records
-    assert (again.next_offset, again.next_position) == (log.next_offset, log.next_position)
+    assert again.next_offset == log.next_offset
+    assert again.next_position == log.next_position
     assert again.recovery.torn_bytes == 0
 
 

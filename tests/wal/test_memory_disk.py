@@ -46,7 +46,8 @@ def test_a_rename_without_its_directory_synced_is_undone(disk):
     disk.rename("/d/a", "/d/b")
     assert disk.listdir("/d") == ["b"]
     disk.crash()
-    assert (disk.read_file("/d/a"), disk.read_file("/d/b")) == (b"a", b"b")
+    assert disk.read_file("/d/a") == b"a"
+    assert disk.read_file("/d/b") == b"b"
 
 
 def test_a_random_crash_keeps_any_part_of_unsynced_writes():
@@ -118,7 +119,8 @@ def test_an_injected_error_fires_once(disk):
     before = disk.armed
     with pytest.raises(OSError, match="Read-only"):
         file.fdatasync()
-    assert (before, disk.armed) == (True, False)
+    assert before is True
+    assert disk.armed is False
     file.fdatasync()
 
 

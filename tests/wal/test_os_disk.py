@@ -75,7 +75,8 @@ def test_pwrite_accepts_more_buffers_than_one_system_call(disk, tmp_path):
 
 
 def test_a_short_write_is_continued(disk, tmp_path, monkeypatch):
-    writev, write = os.pwritev, os.pwrite
+    writev = os.pwritev
+    write = os.pwrite
 
     def short_writev(fd: int, buffers: Sequence[bytes], pos: int) -> int:
         return writev(fd, [b"".join(buffers)[:3]], pos)

@@ -25,7 +25,8 @@ def test_concurrent_reads_during_segment_rolls(tmp_path):
     log = open_log(OsDisk(), OPTIONS, directory=str(tmp_path))
 
     def read():
-        end, offset = log.synced_lsn, log.next_offset
+        end = log.synced_lsn
+        offset = log.next_offset
         seen = list(log.scan(stop_lsn=end))[-40:]
         for record in seen:
             assert log.read(record.lsn) == record

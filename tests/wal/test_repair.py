@@ -156,7 +156,8 @@ def test_a_replacement_that_extends_into_the_next_segment_is_rejected(replicas):
 
 def test_a_replacement_with_an_out_of_order_epoch_is_rejected(replicas):
     record = replicas.records[40]
-    before, after = replicas.records[39], replicas.records[41]
+    before = replicas.records[39]
+    after = replicas.records[41]
     assert before.epoch > 0
     replicas.damage(record)
     point = replicas.log.point(record.lsn)
@@ -169,7 +170,8 @@ def test_a_replacement_with_an_out_of_order_epoch_is_rejected(replicas):
 
 
 def test_every_kind_of_read_records_corruption(replicas):
-    log, record = replicas.log, replicas.records[40]
+    log = replicas.log
+    record = replicas.records[40]
     replicas.damage(record)
     for read in (
         lambda: log.read(record.lsn),

@@ -111,7 +111,9 @@ class ReplicaMachine(RuleBasedStateMachine):
     def copy(self, groups: list[list[Draft]], after: int | None, newer: bool) -> None:
         """Copy groups that the leader synced one by one."""
         self.epoch += newer
-        raw, records, point = b"", list[Record](), self.model.end
+        raw = b""
+        records = list[Record]()
+        point = self.model.end
         for group in groups:
             drafts = [structs.replace(draft, epoch=self.epoch) for draft in group]
             buffers, more, point = encode_group(drafts, point, point.lsn)

@@ -101,7 +101,8 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
     for n in range(1, 200):
         disk = MemoryDisk()
         log = old_log(disk)
-        old, synced = records_of(log), log.synced_lsn
+        old = records_of(log)
+        synced = log.synced_lsn
         if fault == "dies":
             disk.fail_at(n)
         else:
@@ -133,7 +134,8 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
 @pytest.mark.parametrize("start", STARTS)
 def test_every_state_after_a_power_cut_is_the_old_or_new_log(disk, start):
     log = old_log(disk)
-    old, synced = records_of(log), log.synced_lsn
+    old = records_of(log)
+    synced = log.synced_lsn
     done = False
 
     def check(survivor: MemoryDisk) -> None:
@@ -142,7 +144,8 @@ def test_every_state_after_a_power_cut_is_the_old_or_new_log(disk, start):
         if not is_empty_at(again, start):
             found = records_of(again)
             assert not done
-            assert (again.start_lsn, found) == (OLD_START, old[: len(found)])
+            assert again.start_lsn == OLD_START
+            assert found == old[: len(found)]
             assert again.end_lsn >= synced
 
     tally = Tally()
@@ -163,7 +166,8 @@ def test_a_second_crash_at_any_call_of_recovery_finishes_the_reset(start):
             log.reset(start)
         original.crash(Random(first))
         is_new = is_empty_at(open_log(original.copy()), start)
-        n, armed = 0, False
+        n = 0
+        armed = False
         while not armed:
             disk = original.copy()
             n += 1
@@ -220,11 +224,13 @@ def test_a_mismatched_reset_file_deletes_nothing(disk):
 
 def test_reset_on_a_full_disk_changes_nothing(disk):
     log = old_log(disk)
-    before, listing = records_of(log), disk.listdir(DIRECTORY)
+    before = records_of(log)
+    listing = disk.listdir(DIRECTORY)
     disk.capacity = disk.used_bytes
     with pytest.raises(DiskFull):
         log.reset(STARTS[-1])
-    assert (records_of(log), disk.listdir(DIRECTORY)) == (before, listing)
+    assert records_of(log) == before
+    assert disk.listdir(DIRECTORY) == listing
     disk.capacity = 1 << 30
     log.reset(STARTS[-1])
     assert is_empty_at(log, STARTS[-1])

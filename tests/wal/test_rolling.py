@@ -172,7 +172,8 @@ def seal(log: Log) -> Record:
 
 
 def test_a_seal_record_begins_a_segment_in_a_log_and_in_its_copy():
-    log, copy = open_log(MemoryDisk()), open_log(MemoryDisk())
+    log = open_log(MemoryDisk())
+    copy = open_log(MemoryDisk())
     log.append(drafts(0, 2))
     first = seal(log)
     log.append(drafts(2, 2))

@@ -41,7 +41,8 @@ def blanked(log, offset):
 
 @pytest.mark.parametrize("offset", [0, 15], ids=["sealed", "open"])
 def test_every_crash_state_has_the_old_or_the_new_segment(log, offset):
-    new, tally = [bytes(len(b)) if n == offset else b for n, b in enumerate(BODIES)], Tally()
+    new = [bytes(len(b)) if n == offset else b for n, b in enumerate(BODIES)]
+    tally = Tally()
     allowed = [BODIES, new]
 
     def check(disk):

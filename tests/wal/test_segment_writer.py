@@ -11,7 +11,8 @@ class SpiedFile:
 
     def __init__(self):
         self.file = MemoryDisk().open("/segment", create=True)
-        self.ends, self.sizes = [], []
+        self.ends = []
+        self.sizes = []
 
     def __getattr__(self, name):
         return getattr(self.file, name)

@@ -98,7 +98,8 @@ def test_truncation_removes_later_files(disk, log):
 
 
 def test_truncating_at_a_segment_start_keeps_the_segment_empty(disk, log):
-    records, start = records_of(log), log.segments()[3].start
+    records = records_of(log)
+    start = log.segments()[3].start
     log.truncate(start.lsn)
     assert log.segments()[-1].start == log.segments()[-1].end == start
     for reader in (log, open_log(disk)):
@@ -114,7 +115,8 @@ def test_truncate_to_an_empty_log(disk, log):
     log.truncate(start.lsn)
     disk.crash()
     again = open_log(disk)
-    assert (records_of(again), again.point(again.start_lsn)) == ([], start)
+    assert records_of(again) == []
+    assert again.point(again.start_lsn) == start
     new = append_new(again)
     assert records_of(again) == new
 
@@ -137,7 +139,8 @@ def test_truncation_makes_the_remaining_records_durable(disk):
 
 
 def test_truncate_again_after_appends_and_restarts(disk, log):
-    records, rng = records_of(log), Random(5)
+    records = records_of(log)
+    rng = Random(5)
     for round_ in range(20):
         lsn = rng.choice(records).lsn
         log.truncate(lsn)
@@ -162,7 +165,8 @@ def test_truncation_discards_the_sidecar_of_a_clean_close(disk):
 
 
 def test_truncation_can_remove_corrupt_records(disk, log):
-    records, last = records_of(log), log.segments()[-1].start.lsn
+    records = records_of(log)
+    last = log.segments()[-1].start.lsn
     disk.damage(f"{DIRECTORY}/{last:020d}.log", 64 + 84 + 70, b"\xff")
     log.truncate(last + 84)
     assert records_of(log) == below(records, last + 84)
@@ -171,7 +175,8 @@ def test_truncation_can_remove_corrupt_records(disk, log):
 
 @pytest.mark.parametrize("away", [-1, 1, 50])
 def test_truncation_requires_a_record_boundary(disk, log, away):
-    records, calls = records_of(log), len(disk.calls)
+    records = records_of(log)
+    calls = len(disk.calls)
     with pytest.raises(CorruptRecord):
         log.truncate(records[10].lsn + away)
     for lsn in (-84, log.end_lsn + 84):
@@ -189,12 +194,15 @@ def test_a_closed_or_read_only_log_cannot_be_truncated(disk, log):
 
 
 def test_truncation_on_a_full_disk_changes_nothing(disk, log):
-    records, listing = records_of(log), disk.listdir(DIRECTORY)
-    lsn, segments = records[10].lsn, log.segments()
+    records = records_of(log)
+    listing = disk.listdir(DIRECTORY)
+    lsn = records[10].lsn
+    segments = log.segments()
     disk.fail_at(calls_of(disk, lambda: log.point(lsn)) + 1, errno.ENOSPC)
     with pytest.raises(DiskFull, match="truncation mark"):
         log.truncate(lsn)
-    assert (log.segments(), disk.listdir(DIRECTORY)) == (segments, listing)
+    assert log.segments() == segments
+    assert disk.listdir(DIRECTORY) == listing
     log.truncate(lsn)
     assert records_of(log) == below(records, lsn)
 
@@ -221,7 +229,8 @@ def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
     for n in range(1, 200):
         disk = MemoryDisk()
         log, written = unsynced_log(disk, lsn)
-        synced, end = log.synced_lsn, log.end_lsn
+        synced = log.synced_lsn
+        end = log.end_lsn
         if fault == "dies":
             disk.fail_at(n)
         else:
@@ -286,7 +295,8 @@ def test_truncation_survives_a_second_crash_during_recovery():
             log.truncate(lsn)
         original.crash(Random(first))
         before = open_log(original.copy(), writable=False).end_lsn
-        n, armed = 0, False
+        n = 0
+        armed = False
         while not armed:
             disk = original.copy()
             n += 1
@@ -307,7 +317,8 @@ def test_readers_and_verify_respect_an_unfinished_truncation(disk):
     assert records_of(open_log(disk, writable=False)) == below(written, lsn)
     report = verify(disk, DIRECTORY)
     assert report.ok
-    assert (report.end_lsn, report.torn_bytes) == (lsn, 0)
+    assert report.end_lsn == lsn
+    assert report.torn_bytes == 0
     assert f"{lsn:020d}.cut: left over; the next start removes it" in str(report)
     assert disk.listdir(DIRECTORY) == before
     again = open_log(disk)
@@ -327,7 +338,8 @@ def test_truncating_below_the_callers_durable_lsn_is_corruption(disk):
 def test_only_scans_past_a_truncation_become_out_of_range(log):
     records = records_of(log)
     lsn = log.segments()[2].start.lsn + 84
-    under, over = log.scan(stop_lsn=lsn), log.scan()
+    under = log.scan(stop_lsn=lsn)
+    over = log.scan()
     assert next(under) == next(over) == records[0]
     log.truncate(lsn)
     assert [records[0], *under] == below(records, lsn)

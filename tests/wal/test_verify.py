@@ -29,7 +29,9 @@ def segments(disk: MemoryDisk) -> list[str]:
 def test_an_intact_log_is_ok(disk):
     report = verify(disk, DIRECTORY)
     assert report.ok
-    assert (report.records, report.start_lsn, report.end_lsn) == (90, 0, 90 * 84)
+    assert report.records == 90
+    assert report.start_lsn == 0
+    assert report.end_lsn == 90 * 84
     assert report.segments == len(segments(disk))
     assert str(report).splitlines()[-1] == "ok"
     assert report.notes == []

@@ -61,7 +61,8 @@ def test_an_event_without_a_key_has_none(rows: list[Row]) -> None:
 def test_a_builder_joins_slices_as_if_encoded_together(
     batches: list[EventBatch], data: st.DataObject
 ) -> None:
-    builder, expected = BatchBuilder(), []
+    builder = BatchBuilder()
+    expected = []
     for batch in batches:
         start = data.draw(st.integers(0, batch.count - 1))
         stop = data.draw(st.integers(start + 1, batch.count))
@@ -69,7 +70,8 @@ def test_a_builder_joins_slices_as_if_encoded_together(
         expected += rows_of(batch)[start:stop]
     built = builder.build()
     assert built == encode_batch(expected)
-    assert (builder.count, builder.nbytes) == (len(expected), len(built))
+    assert builder.count == len(expected)
+    assert builder.nbytes == len(built)
 
 
 @given(BATCHES, st.data())
@@ -191,7 +193,8 @@ BASE = Row(b"id", 5, b"k", b"m", b"p")
     ],
 )
 def test_duplicates_have_equal_bytes_and_absolute_times(other: Row, *, same: bool) -> None:
-    left, right = EventBatch(encode_batch([BASE])), EventBatch(encode_batch([other]))
+    left = EventBatch(encode_batch([BASE]))
+    right = EventBatch(encode_batch([other]))
     assert left.same_content(0, right, 0) is same
     assert right.same_content(0, left, 0) is same
 

@@ -18,7 +18,9 @@ KINDS = [
 def test_errors_round_trip(kind: type[e.ChronosError], *, retryable: bool) -> None:
     error = e.error_from_wire(kind.code, "why", retryable=retryable, details={"a": 1})
     assert type(error) is kind
-    assert (str(error), error.retryable, error.details) == ("why", retryable, {"a": 1})
+    assert str(error) == "why"
+    assert error.retryable == retryable
+    assert error.details == {"a": 1}
 
 
 def test_codes_are_unique() -> None:

@@ -19,7 +19,8 @@ def test_frames_round_trip_however_the_stream_is_split(
     bodies: list[bytes], data: st.DataObject
 ) -> None:
     stream = b"".join(map(frame, bodies))
-    decoder, found = FrameDecoder(limit=20), []
+    decoder = FrameDecoder(limit=20)
+    found = []
     while stream:
         size = data.draw(st.integers(1, len(stream)))
         decoder.feed(stream[:size])

@@ -20,7 +20,8 @@ WELCOME = m.Welcome(PROTOCOL_VERSION, "cluster", "node", 0, MAX_FRAME_BYTES)
 
 def pair() -> tuple[Session, Session]:
     """Return a client and a server session that have completed the handshake."""
-    client, server = Session(Role.CLIENT), Session(Role.SERVER)
+    client = Session(Role.CLIENT)
+    server = Session(Role.SERVER)
     assert carry(client, server, HELLO) == HELLO
     assert carry(server, client, WELCOME) == WELCOME
     return client, server
@@ -44,13 +45,15 @@ def test_node_messages_round_trip(message: m.Message) -> None:
 
 
 def test_a_handshake_opens_both_sides() -> None:
-    client, server = Session(Role.CLIENT), Session(Role.SERVER)
+    client = Session(Role.CLIENT)
+    server = Session(Role.SERVER)
     states = [(client.state, server.state)]
     carry(client, server, HELLO)
     states.append((client.state, server.state))
     carry(server, client, WELCOME)
     states.append((client.state, server.state))
-    opening, open_ = State.OPENING, State.OPEN
+    opening = State.OPENING
+    open_ = State.OPEN
     assert states == [(opening, opening), (opening, opening), (open_, open_)]
 
 
@@ -69,7 +72,8 @@ SAMPLES = (HELLO, WELCOME, m.Ping(1), m.Closing(""), m.Failed(0, "x", "", False,
 
 
 def session_at(role: Role, stage: str) -> Session:
-    client, server = Session(Role.CLIENT), Session(Role.SERVER)
+    client = Session(Role.CLIENT)
+    server = Session(Role.SERVER)
     if stage != "new":
         carry(client, server, HELLO)
     if stage in {"open", "closed"}:
@@ -132,7 +136,8 @@ def test_before_the_handshake_frames_are_small() -> None:
 
 
 def test_messages_may_follow_welcome_in_one_read() -> None:
-    client, server = Session(Role.CLIENT), Session(Role.SERVER)
+    client = Session(Role.CLIENT)
+    server = Session(Role.SERVER)
     carry(client, server, HELLO)
     client.receive_data(server.send(WELCOME) + server.send(m.Ping(1)) + server.send(m.Ping(2)))
     assert list(iter(client.next_message, None)) == [WELCOME, m.Ping(1), m.Ping(2)]
@@ -142,9 +147,11 @@ def test_truncated_frame_is_detected() -> None:
     client, server = pair()
     data = client.send(m.Ping(1))
     server.receive_data(data[:-1])
-    assert (server.next_message(), server.cut) == (None, True)
+    assert server.next_message() is None
+    assert server.cut is True
     server.receive_data(data[-1:])
-    assert (server.next_message(), server.cut) == (m.Ping(1), False)
+    assert server.next_message() == m.Ping(1)
+    assert server.cut is False
 
 
 def test_a_message_larger_than_a_frame_cannot_be_sent() -> None:

@@ -54,4 +54,6 @@ def test_an_exception_that_was_never_raised_has_no_place():
 def test_only_a_long_reason_becomes_a_traceback():
     assert bounded_reason("short", None) == ("short", None)
     reason, trace = bounded_reason("x" * 20_000 + "end", None)
-    assert (len(reason), len(trace.traceback), trace.traceback[-3:]) == (1024, 8192, "end")
+    assert len(reason) == 1024
+    assert len(trace.traceback) == 8192
+    assert trace.traceback[-3:] == "end"

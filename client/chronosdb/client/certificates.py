@@ -110,7 +110,9 @@ class Authority:
         own = [one for one in listed if one.public_key() == key.public_key()]
         if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise InvalidArgument("the CA's key is not the EC or RSA key of the CA's certificate")
-        self._name, self._key, self._key_id = own[0].subject, key, _key_id(own[0])
+        self._name = own[0].subject
+        self._key = key
+        self._key_id = _key_id(own[0])
         self._now = dt.datetime.fromtimestamp(now_ms // 1000, dt.UTC)
         self.expires = min(self._now + dt.timedelta(days), own[0].not_valid_after_utc)
         if self.expires <= self._now:

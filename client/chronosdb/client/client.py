@@ -705,12 +705,16 @@ class Client:
             NotFound: no such topic.
         """
         where = check_name("topic", topic), check_key(key)
-        events, pending, letters, after = 0, 0, 0, None
+        events = 0
+        pending = 0
+        letters = 0
+        after = None
         token = self._ids.token()
         while True:
             request = m.Erase(0, *where, after, bool(dry_run), token)
             done: m.Erased = await self._cluster.call(request)
-            events, pending = events + done.events, pending + done.pending
+            events = events + done.events
+            pending = pending + done.pending
             letters += done.dead_letters
             if (after := done.next) is None:
                 return EraseResult(events, pending, letters)
@@ -896,7 +900,8 @@ class Client:
         self._inboxes.append(inbox)
         sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
         transactor = Transactor(sender, self._seams, inbox)
-        subscription, failure = Subscription(membership, inbox, transactor, self._tasks), None
+        subscription = Subscription(membership, inbox, transactor, self._tasks)
+        failure = None
         try:
             await membership.joined()
             yield subscription
@@ -1121,7 +1126,8 @@ class Client:
         check_name("topic", topic)
         check_name("group", name)
         place = check_start(to, "to", self._seams.now_ms())
-        dry, forced = bool(dry_run), bool(force)
+        dry = bool(dry_run)
+        forced = bool(force)
         reply = await self._cluster.call(m.ResetGroup(0, topic, name, place, dry, forced))
         return reply.moves
 

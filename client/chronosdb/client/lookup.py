@@ -94,7 +94,9 @@ class Lookup:
     async def _change(
         self, partitions: list[int], due_ms: int | None, withdraw: type[m.Withdraw] | None
     ) -> list[Outcome]:
-        topic, name, count = self._topic, self._message_id, self._partitions
+        topic = self._topic
+        name = self._message_id
+        count = self._partitions
         requests = [
             withdraw(0, topic, one, name, count, self._key)
             if withdraw

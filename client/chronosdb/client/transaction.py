@@ -233,7 +233,8 @@ class TransactionBlock:
             if self._abort is not None:
                 await self._abort(error)
         elif (result := await self._commit(self._effects)) is not None:
-            transaction.committed_ts, transaction.duplicate = result.committed_ms, result.duplicate
+            transaction.committed_ts = result.committed_ms
+            transaction.duplicate = result.duplicate
 
 
 def warn_of_dropped(result: m.Committed) -> m.Committed:

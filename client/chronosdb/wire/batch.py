@@ -361,7 +361,8 @@ class EventBatch:
 
     def blanked(self, rows: Iterable[int]) -> bytes:
         """Encode the batch with these events flagged ERASED, and zeros for their meta and payload."""
-        blob, ends = bytearray(self.blob), self.body_ends
+        blob = bytearray(self.blob)
+        ends = self.body_ends
         for i in rows:
             blob[self._ids_at - self.count + i] |= ERASED
             nbytes = self.meta_len[i] + self.payload_len[i]
@@ -372,14 +373,18 @@ class EventBatch:
         """Encode event `i` as a batch of its own, with the due time `due_ms`."""
         if self.count == 1 and self.due[i] == due_ms:
             return bytes(self.blob)
-        ids, bodies, blob = self.id_ends, self.body_ends, self.blob
+        ids = self.id_ends
+        bodies = self.body_ends
+        blob = self.blob
         lengths = self.payload_len[i], self.meta_len[i], self.key_len[i], self.id_len[i]
         head = HEAD_OF_ONE.pack(1, due_ms, *lengths, self.flags[i])
         return b"".join((head, blob[ids[i] : ids[i + 1]], blob[bodies[i] : bodies[i + 1]]))
 
     def select(self, indices: Sequence[int]) -> EventBatch:
         """Return a new batch of the events at `indices`."""
-        ids, bodies, blob = self.id_ends, self.body_ends, self.blob
+        ids = self.id_ends
+        bodies = self.body_ends
+        blob = self.blob
         columns = (
             ("q", self.due),
             ("I", self.payload_len),
@@ -408,7 +413,8 @@ class EventBatch:
         if (self.flags[i] ^ other.flags[j]) & EXPIRES:
             return False
         relative = (self.flags[i] | other.flags[j]) & RELATIVE or NOW in {self.due[i], other.due[j]}
-        times, theirs = (self.due[i], self.expires(i)), (other.due[j], other.expires(j))
+        times = (self.due[i], self.expires(i))
+        theirs = (other.due[j], other.expires(j))
         return (
             (bool(relative) or times == theirs)
             and (self.key(i), self.payload(i)) == (other.key(j), other.payload(j))
@@ -434,7 +440,9 @@ class BatchBuilder:
 
     def add(self, batch: EventBatch, start: int, stop: int) -> None:
         """Append events `start` … `stop` - 1 of `batch`."""
-        blob, ids, bodies = batch.blob, batch.id_ends, batch.body_ends
+        blob = batch.blob
+        ids = batch.id_ends
+        bodies = batch.body_ends
         self._slices.append((batch, start, stop))
         self._ids.append(blob[ids[start] : ids[stop]])
         self._bodies.append(blob[bodies[start] : bodies[stop]])

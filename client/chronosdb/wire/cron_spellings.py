@@ -133,6 +133,7 @@ def _standard_term(term: str, field: _Field) -> str:
     if first not in field.values or last not in field.values:
         return term
     # The range wraps around, as in SAT-SUN or 22-2.
-    size, lowest = len(field.values), field.values.start
+    size = len(field.values)
+    lowest = field.values.start
     distances = range(0, (last - first) % size + 1, step)
     return ",".join(str((first - lowest + distance) % size + lowest) for distance in distances)

@@ -63,5 +63,6 @@ def join_events(events: Sequence[SingleEvent], now_ms: int) -> EventBatch:
     if NOW in dues:
         dues = tuple(now_ms if due_ms == NOW else due_ms for due_ms in dues)
     columns = struct.pack(f"<I{n}q{2 * n}I{n}H{2 * n}B", n, *dues, *chain(*others))
-    ids, bodies = [event.message_id for event in events], [event.body for event in events]
+    ids = [event.message_id for event in events]
+    bodies = [event.body for event in events]
     return EventBatch(b"".join((columns, *ids, *bodies)))

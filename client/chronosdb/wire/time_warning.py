@@ -32,7 +32,9 @@ def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> N
 
 def _caller_level() -> int:
     """Return the `stacklevel` of the nearest caller outside this library."""
-    level, frame = 0, inspect.currentframe()
+    level = 0
+    frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("chronosdb."):
-        level, frame = level + 1, frame.f_back
+        level = level + 1
+        frame = frame.f_back
     return level

@@ -99,7 +99,8 @@ def parse_time_ms(
         raise _invalid(value, "it is too long")
     text = " ".join(value.split())
     if number := _NUMBER.fullmatch(text):
-        whole, has_fraction = int(number[1]), bool(int(number[2] or 0))
+        whole = int(number[1])
+        has_fraction = bool(int(number[2] or 0))
         if has_fraction and whole in {0, 1}:  # A spreadsheet stores 09:00 as 0.375.
             raise _invalid(text, "as epoch milliseconds, it would mean 1970-01-01")
         return _plausible(whole, bound=bound) + has_fraction
@@ -177,7 +178,8 @@ def _time_of_day(match: re.Match[str]) -> dt.time:
 
 def _written_zone(match: re.Match[str], local: dt.datetime) -> dt.tzinfo | None:
     """Return the zone that a time states, as an offset, a name or both."""
-    offset, name = match["offset"], match["name"]
+    offset = match["offset"]
+    name = match["name"]
     if offset is None:
         if name is None:
             return None

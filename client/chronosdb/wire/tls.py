@@ -122,7 +122,8 @@ class TlsSession:
     ) -> None:
         self._remote = remote
         self._ca_flag = ca_flag
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         # Certificates list names without the root's dot, and addresses without an IPv6 zone.
         name = host and host.removesuffix(".").partition("%")[0]
         self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, name)
@@ -171,7 +172,8 @@ class TlsSession:
 
     def encrypt(self, data: bytes | bytearray | memoryview) -> bytes:
         """Return the records that carry `data`."""
-        parts, rest = [], memoryview(data)
+        parts = []
+        rest = memoryview(data)
         try:
             while rest:
                 rest = rest[self._tls.write(rest[:_WRITE_BYTES]) :]

@@ -50,7 +50,8 @@ def _shortened(text: str, limit: int) -> str:
     """Cut the middle out of a long text, at line breaks where there are any."""
     if len(text) <= limit:
         return text
-    head, tail = text[: limit // 4], text[limit // 4 + len(_OMITTED) - limit :]
+    head = text[: limit // 4]
+    tail = text[limit // 4 + len(_OMITTED) - limit :]
     return (head.rpartition("\n")[0] or head) + _OMITTED + (tail.partition("\n")[2] or tail)
 
 

@@ -89,7 +89,8 @@ def parse_duration_ms(text: str) -> int:
             unit_ms = _duration_unit_ms(text, unit)
             if unit_ms >= previous_ms:
                 raise _ambiguous(text, "duration", 'each unit once, largest first, as in "1h30m"')
-            total, previous_ms = total + number * unit_ms, unit_ms
+            total = total + number * unit_ms
+            previous_ms = unit_ms
     return _whole(text, total, "ms")
 
 
@@ -127,10 +128,12 @@ def format_size(nbytes: int) -> str:
 
 def format_bytes(count: int) -> str:
     """Round a size for display: 512 B, 1.5 MiB."""
-    size, units = float(count), iter(("B", "KiB", "MiB", "GiB", "TiB"))
+    size = float(count)
+    units = iter(("B", "KiB", "MiB", "GiB", "TiB"))
     unit = next(units)
     while size >= 1024 and unit != "TiB":
-        size, unit = size / 1024, next(units)
+        size = size / 1024
+        unit = next(units)
     return f"{count} B" if unit == "B" else f"{size:.1f} {unit}"
 
 

@@ -71,7 +71,8 @@ def interval_warning(every_ms: int | None, zone: str, now_ms: int) -> str | None
     """Return a warning if an interval's local times will move within a year, as the clocks change."""
     if every_ms is None or every_ms <= _HOUR_MS or zone.lower() not in _names():
         return None
-    rules, now_s = _load(zone_name(zone)), min(max(0, now_ms // 1000), 10**11)
+    rules = _load(zone_name(zone))
+    now_s = min(max(0, now_ms // 1000), 10**11)
     weeks = (dt.datetime.fromtimestamp(now_s + week * 604_800, rules) for week in range(53))
     if len({time.utcoffset() for time in weeks}) == 1:
         return None

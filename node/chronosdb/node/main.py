@@ -146,7 +146,8 @@ async def _run(
     make: Callable[[], Runnable], announcement: trio.TaskStatus[Any], early: list[int]
 ) -> None:
     try:
-        service, systemd = make(), Notifier(os.environ)
+        service = make()
+        systemd = Notifier(os.environ)
         async with trio.open_nursery() as nursery:
             await nursery.start(_stop_on_signal, service, systemd, early)
             nursery.start_soon(systemd.run_watchdog)

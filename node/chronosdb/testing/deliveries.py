@@ -66,8 +66,10 @@ class DeliveryRecorder:
 
     def _note(self, frame: m.Deliver) -> None:
         subscription = self._subscriptions[frame.subscription]
-        batch, sent_ms = EventBatch(frame.batch), self._now_ms()
-        offsets, attempts = frame.offsets.cast("q"), frame.attempts.cast("H")
+        batch = EventBatch(frame.batch)
+        sent_ms = self._now_ms()
+        offsets = frame.offsets.cast("q")
+        attempts = frame.attempts.cast("H")
         for i in range(batch.count):
             self._on_delivery(
                 Delivered(

@@ -82,7 +82,8 @@ class LocalNode:
         self._traveller: Any = None
 
     def __enter__(self) -> Self:
-        started, ended = Future[None](), Future[None]()
+        started = Future[None]()
+        ended = Future[None]()
 
         def run() -> None:
             try:
@@ -184,7 +185,8 @@ class LocalNode:
         outcome.result()
 
     async def _serve(self, started: Future[None]) -> None:
-        self._token, self._stop = trio.lowlevel.current_trio_token(), trio.Event()
+        self._token = trio.lowlevel.current_trio_token()
+        self._stop = trio.Event()
         failure: Exception | None = None
         async with trio.open_nursery() as self._nursery:
             self._machine = machine = _BridgedMachine(self._nursery, self._settings)

@@ -122,7 +122,8 @@ class MemoryStream(Stream):
 
 def stream_pair() -> tuple[MemoryStream, MemoryStream]:
     """Create the two ends of a connection."""
-    there, back = Pipe(), Pipe()
+    there = Pipe()
+    back = Pipe()
     return MemoryStream(back, there), MemoryStream(there, back)
 
 
@@ -177,7 +178,8 @@ class MemoryNetwork:
         ours, theirs = stream_pair()
         if self.make_recorder is not None:
             recorder = self.make_recorder()
-            ours.overheard, theirs.overheard = recorder.client_sent, recorder.node_sent
+            ours.overheard = recorder.client_sent
+            theirs.overheard = recorder.node_sent
         try:
             await listener.queue.send(theirs)
         except (trio.BrokenResourceError, trio.ClosedResourceError):

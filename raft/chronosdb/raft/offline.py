@@ -54,7 +54,8 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
     """
     store = Store.open(storage, directory)
     store.journal.close()
-    state, applied = ClusterState(), 0
+    state = ClusterState()
+    applied = 0
     if store.recovered is not None:
         applied = store.recovered.newest.idx
         try:
@@ -87,7 +88,8 @@ def install_view(
     with closing(store.journal) as journal:
         index = max(view.version, journal.last_index) + _INDEX_GAP
         term = store.hard_state.term + 1
-        older, newest = Entry(_EMPTY_ENTRY, index - 1, term), Entry(_EMPTY_ENTRY, index, term)
+        older = Entry(_EMPTY_ENTRY, index - 1, term)
+        newest = Entry(_EMPTY_ENTRY, index, term)
         # As in a new cluster, the first leader records the voters.
         state = ClusterState.from_view(replace(view, version=index, voters=(), voters_base=0))
         store.hard_state.record(term, None)

@@ -213,7 +213,8 @@ class GroupQueue:
 
     def waiting(self, start: int, stop: int) -> RunSet:
         """Return the events numbered `[start, stop)` that wait for any attempt, unless withheld."""
-        runs, retries = RunSet(self.untouched(start, stop)), self.next_retries(start, stop - start)
+        runs = RunSet(self.untouched(start, stop))
+        retries = self.next_retries(start, stop - start)
         runs.add_many(retries["position"][retries["position"] < stop])
         for run in self.withheld.overlaps(start, stop):
             runs.remove(*run)

@@ -87,7 +87,8 @@ class KeyLines:
             elif len(line.runs) < nbytes:
                 line.append(start, stop)
             else:
-                line.start, line.stop = start, stop
+                line.start = start
+                line.stop = stop
             start = stop
 
     def put_back(self, key: bytes, position: int) -> None:

@@ -145,7 +145,8 @@ class KeyedQueue(LookAheadQueue):
                 self._behind[key] += _POSITION.pack(position)
                 self._blocked += 1
                 return
-            self._heads[position], self._behind[key] = key, bytearray()
+            self._heads[position] = key
+            self._behind[key] = bytearray()
         self._offer(position)
 
     def _advance(self, head: int) -> None:

@@ -119,7 +119,8 @@ class Level:
             first_ms = start_ms + (slot << self.shift)
             low = bisect_right(edges_ms, first_ms)
             high = bisect_right(edges_ms, first_ms + (1 << self.shift) - 1)
-            tail, ring = self._tails.get(slot), self._rings.get(slot)
+            tail = self._tails.get(slot)
+            ring = self._rings.get(slot)
             if low == high:
                 counts[low] += len(tail or b"") // TIMER_BYTES + (len(ring) if ring else 0)
                 continue
@@ -164,7 +165,8 @@ class Level:
         Slot 0 of this ring begins at `start_ms`. The ring must hold more than `rank` timers.
         """
         for slot in sorted(self._tails.keys() | self._rings.keys()):
-            tail, ring = self._tails.get(slot, b""), self._rings.get(slot)
+            tail = self._tails.get(slot, b"")
+            ring = self._rings.get(slot)
             first_ms = start_ms + (slot << self.shift)
             size = len(tail) // TIMER_BYTES + (len(ring) if ring else 0)
             if rank >= size:

@@ -89,7 +89,8 @@ def _ordered(
     waiting: list[int] = []
     for local in local_times:
         # PEP 495: fold=0 reads a local time by the offset before a change, fold=1 by the one after.
-        before, after = _utc_ms(local, zone, fold=0), _utc_ms(local, zone, fold=1)
+        before = _utc_ms(local, zone, fold=0)
+        after = _utc_ms(local, zone, fold=1)
         for instant in _chosen(before, after, gap, fold):
             heapq.heappush(waiting, instant)
         while waiting and waiting[0] <= min(before, after):

@@ -91,7 +91,8 @@ class PendingSet:
 
     def discard_many(self, offsets: NDArray[np.int64]) -> int:
         """Remove offsets, and return how many of them were present."""
-        bitmap, count = self._bitmap, 0
+        bitmap = self._bitmap
+        count = 0
         assert offsets.dtype == _INT64
         if len(offsets) > _FEW:
             count = len(bitmap)

@@ -81,7 +81,9 @@ class Quota:
         self._nodes[name] = node = _Node(number, demand, Share(), now_ms + _OVERDUE_MS)
         if now_ms < self._opens_ms:
             return node.share
-        slots, renew_ms, spare = UNLIMITED, _LATEST_MS, 0
+        slots = UNLIMITED
+        renew_ms = _LATEST_MS
+        spare = 0
         if limits.concurrency is not None:
             slots, renew_ms, spare = self._slots(node, limits.concurrency)
         tokens = UNLIMITED
@@ -100,7 +102,8 @@ class Quota:
 
     def _slots(self, node: _Node, limit: int) -> tuple[int, int, int]:
         """Return a node's fair share of the free slots, when to ask again, and its spare slots."""
-        fair, left = 0, limit
+        fair = 0
+        left = limit
         needs = {name: one.demand.leased + one.demand.wanted for name, one in self._nodes.items()}
         level = _water_level([*needs.values()], limit)
         left -= sum(min(need, level) for need in needs.values())

@@ -61,7 +61,8 @@ class _SortedRun:
         return self.due_ms[self.taken : upto], self.keys[self.taken : upto]
 
     def merged(self, other: _SortedRun) -> _SortedRun:
-        ours, theirs = self.head(len(self)), other.head(len(other))
+        ours = self.head(len(self))
+        theirs = other.head(len(other))
         due_ms, keys = (np.concatenate(pair) for pair in zip(ours, theirs, strict=True))
         return _SortedRun(*in_order(due_ms, keys))
 

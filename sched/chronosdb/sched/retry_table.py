@@ -149,8 +149,10 @@ class RetryTable(Mapping[int, Retry]):
         return _rows(b"".join(reversed(due)))
 
     def _share_pages(self, other: RetryTable) -> None:
-        self._pages, self.nbytes = other._pages[:], other.nbytes
-        self._firsts, self._earliest = other._firsts[:], other._earliest[:]
+        self._pages = other._pages[:]
+        self.nbytes = other.nbytes
+        self._firsts = other._firsts[:]
+        self._earliest = other._earliest[:]
 
     def _page_of(self, position: int) -> int:
         return max(0, bisect_right(self._firsts, position) - 1)
@@ -183,7 +185,8 @@ class RetryTable(Mapping[int, Retry]):
         if not self._pages:
             self._replace_pages(0, 0, packed)
             return
-        (first, left), (last, right) = self._locate(start), self._locate(stop)
+        (first, left) = self._locate(start)
+        (last, right) = self._locate(stop)
         if packed or (first, left) != (last, right):
             packed = self._pages[first][:left] + packed + self._pages[last][right:]
             self._replace_pages(first, last + 1, packed)

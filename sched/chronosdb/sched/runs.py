@@ -73,7 +73,8 @@ class _Runs:
         Return two flags: whether part of the first range remains on the left, and whether part of
         the last range remains on the right.
         """
-        left, right = self._starts[first], self._stops[last - 1]
+        left = self._starts[first]
+        right = self._stops[last - 1]
         starts, stops = array("q"), array("q")
         if left < start:
             starts.append(left)
@@ -114,7 +115,9 @@ class RunSet(_Runs):
     def copy(self) -> RunSet:
         """Return an independent copy."""
         other = RunSet()
-        other._starts, other._stops, other.count = self._starts[:], self._stops[:], self.count
+        other._starts = self._starts[:]
+        other._stops = self._stops[:]
+        other.count = self.count
         return other
 
     def edges(self) -> NDArray[np.int64]:
@@ -287,7 +290,9 @@ class RunMap(_Runs, Generic[V]):
         self, start: int, limit: int, wanted: Callable[[V], bool]
     ) -> list[tuple[int, int, V]]:
         """Remove and return the first `limit` ranges that end after `start` and have a wanted value."""
-        starts, stops, values = self._starts, self._stops, self._values
+        starts = self._starts
+        stops = self._stops
+        values = self._values
         later = range(bisect_right(stops, start), len(values))
         found = list(islice((i for i in later if wanted(values[i])), limit))
         removed = [(starts[i], stops[i], values[i]) for i in found]

@@ -89,7 +89,8 @@ class Wheel:
         assert 0 <= now_ms <= TIME_MAX_MS
         # Invariant: never decreases. Timers at the levels are due after it, ready ones are not.
         self.time_ms = now_ms
-        self._slots, self._bits = slots, slot_bits(slots)
+        self._slots = slots
+        self._bits = slot_bits(slots)
         shifts = range(0, TIME_MAX_MS.bit_length(), self._bits)
         self._levels = [Level(shift, tail_max, slots) for shift in shifts]
         self._floors = np.array([1 << shift for shift in shifts[1:]], dtype=np.int64)
@@ -210,7 +211,8 @@ class Wheel:
         """Place the buffered timers, if any of them is due by `until_ms`."""
         if self._buffer_ms is not None and self._buffer_ms <= until_ms:
             due_ms, keys = self._buffer
-            self._buffer, self._buffer_ms = (array("q"), array("q")), None
+            self._buffer = (array("q"), array("q"))
+            self._buffer_ms = None
             self._place(np.frombuffer(due_ms, np.int64), np.frombuffer(keys, np.int64))
 
     def _insert_few(self, timers: Iterable[tuple[int, int]]) -> None:
@@ -230,7 +232,8 @@ class Wheel:
         late = due_ms <= self.time_ms
         if late.any():
             self._ready.push(due_ms[late], keys[late])
-            due_ms, keys = due_ms[~late], keys[~late]
+            due_ms = due_ms[~late]
+            keys = keys[~late]
         if len(due_ms):
             self._place(due_ms, keys)
 

@@ -125,7 +125,9 @@ def test_group_show_as_text_and_json(chronos) -> None:
     assert "0\t5\t9\t3\t1m 30s\t1\t1\n" in shown
     assert "4\tworker-1\t0,1\t1\t250\n" in shown
     found = json.loads(chronos("group show orders billing --json").out)
-    assert (found["group"], found["lag"], found["lag_ms"]) == ("billing", 3, 90_000)
+    assert found["group"] == "billing"
+    assert found["lag"] == 3
+    assert found["lag_ms"] == 90_000
     assert found["partitions"][0]["position"] == 5
     assert found["members"][0]["client"] == "worker-1"
 
@@ -187,8 +189,12 @@ def test_dlq_list_prints_one_escaped_line_per_letter(chronos, stub: RecordingCli
     assert err == "1 dead letter\n"
     assert stub.calls == [("list", "orders", {"group": "billing", "limit": 5})]
     found = json.loads(chronos("dlq list orders --json").out)
-    assert (found["id"], found["message_id"], found["attempts"]) == ("dlq-1", "pay-42", 5)
-    assert (found["payload_b64"], found["key"], found["meta"]) == ("/w==", "u7", {"k": "v"})
+    assert found["id"] == "dlq-1"
+    assert found["message_id"] == "pay-42"
+    assert found["attempts"] == 5
+    assert found["payload_b64"] == "/w=="
+    assert found["key"] == "u7"
+    assert found["meta"] == {"k": "v"}
 
 
 def test_dlq_show_finds_a_letter_by_message_id(chronos) -> None:

@@ -100,7 +100,8 @@ def test_a_closed_pipe_is_silent() -> None:
         done = subprocess.run(
             [CHRONOS, "--help"], stdout=closed, stderr=subprocess.PIPE, check=False, timeout=30
         )
-    assert (done.returncode, done.stderr) == (Exit.BROKEN_PIPE, b"")
+    assert done.returncode == Exit.BROKEN_PIPE
+    assert done.stderr == b""
 
 
 @pytest.mark.slow
@@ -119,7 +120,8 @@ def test_commands_run_with_closed_standard_streams(
     done = subprocess.run(
         [*shell, CHRONOS, *argv], capture_output=True, text=True, check=False, timeout=30
     )
-    assert (done.returncode, message in done.stderr) == (code, True)
+    assert done.returncode == code
+    assert message in done.stderr
     assert "bug" not in done.stderr
 
 

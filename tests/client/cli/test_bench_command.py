@@ -24,9 +24,12 @@ def test_a_round_counts_missing_repeated_and_early_events() -> None:
     one = Round(3, first_offset=10)
     for offset in (11, 10, 11, 9, 13):
         one.received(offset, 5)
-    assert (one.missing, one.repeated, one.early) == (1, 3, 0)
+    assert one.missing == 1
+    assert one.repeated == 3
+    assert one.early == 0
     one.received(12, -1)
-    assert (one.missing, one.early) == (0, 1)
+    assert one.missing == 0
+    assert one.early == 1
 
 
 def test_a_round_reports_rates_and_lateness_quantiles() -> None:
@@ -74,12 +77,10 @@ def test_bench_reports_json_and_deletes_its_topic(bench: Lines) -> None:
     topics, line = bench("--json", "--rounds", "2", "--size", "3")
     assert topics == "topics: t"
     reported = json.loads(line)
-    assert (reported["events"], reported["size"], reported["repeated"], reported["early"]) == (
-        25,
-        3,
-        0,
-        0,
-    )
+    assert reported["events"] == 25
+    assert reported["size"] == 3
+    assert reported["repeated"] == 0
+    assert reported["early"] == 0
     assert len(reported["rounds"]) == 2
     for one in (*reported["rounds"], reported["median"], reported["lowest"], reported["highest"]):
         assert one.keys() == reported["rounds"][0].keys()

@@ -192,7 +192,8 @@ def test_stale_counts_are_not_shown_as_health(chronos, stub):
 def test_status_json_includes_nodes_and_replicas(chronos, stub: RecordingClient) -> None:
     stub.state = DEGRADED
     found = json.loads(chronos("cluster status --topic t --json").out)
-    assert (found["cluster_id"], found["behind"]) == ("blue", 4)
+    assert found["cluster_id"] == "blue"
+    assert found["behind"] == 4
     assert found["nodes"][1]["state"] == "fenced"
     assert found["topic"][1]["copies"][1] == {
         "node": "n2",
@@ -212,9 +213,11 @@ def test_add_prints_a_valid_configuration(chronos, stub: RecordingClient) -> Non
     assert stub.calls == [("add", "n4", "10.0.0.4:9001", "r2")]
     text = captured.out + 'data_dir = "/d"\ncluster_secret_file = "/s"\n'
     config = load_config(["--config", "x"], {}, lambda _: text.encode())
-    assert (config.node_id, config.cluster_name) == ("n4", "blue")
+    assert config.node_id == "n4"
+    assert config.cluster_name == "blue"
     assert [name for name, _ in config.join] == ["n1", "n2", "n3"]
-    assert (str(config.peer_listen), str(config.listen)) == ("10.0.0.4:9001", "10.0.0.4:9000")
+    assert str(config.peer_listen) == "10.0.0.4:9001"
+    assert str(config.listen) == "10.0.0.4:9000"
     assert "added node n4" in captured.err
 
 
@@ -336,7 +339,8 @@ def test_init_writes_valid_configs_and_a_private_secret(chronos, tmp_path: Path)
     assert len((out / "secret").read_text().strip()) == 64
     for number, name in enumerate(("n1", "n2", "n3"), 1):
         config = loaded(out / f"{name}.toml")
-        assert (config.node_id, config.cluster_name) == (name, "blue")
+        assert config.node_id == name
+        assert config.cluster_name == "blue"
         assert [one for one, _ in config.initial_cluster] == ["n1", "n2", "n3"]
         assert str(config.peer_listen) == f"10.0.0.{number}:9001"
         assert str(config.listen) == f"10.0.0.{number}:9000"

@@ -49,7 +49,8 @@ def test_topic_create_passes_settings(chronos) -> None:
 
 def test_topics_are_created_listed_and_shown(chronos) -> None:
     (created,) = chronos("--json topic create audit --partitions 3").json
-    assert (created["topic"], created["partitions"]) == ("audit", 3)
+    assert created["topic"] == "audit"
+    assert created["partitions"] == 3
     [shown] = chronos("topic show audit --json").json
     listed, other = chronos("topic --json list").json
     assert shown == listed == created
@@ -85,7 +86,9 @@ def test_publish_one_event(chronos, broker) -> None:
     result = {"message_id": "pay-42", "partition": 0, "offset": 0, "duplicate": False}
     assert printed.json == [result | {"state": None, "schedule_ts": 1_893_456_000_000}]
     event = broker.published[0]
-    assert (event.payload, event.key, event.meta) == (b"hello", b"u7", {"a": "1", "b": "x=y"})
+    assert event.payload == b"hello"
+    assert event.key == b"u7"
+    assert event.meta == {"a": "1", "b": "x=y"}
     assert event.schedule_ts == 1_893_456_000_000
 
 
@@ -329,7 +332,8 @@ def test_the_last_server_flag_wins_and_flags_override_the_environment(
     monkeypatch.setenv("CHRONOS_SERVER", "variable:1")
     monkeypatch.setenv("CHRONOS_TIMEOUT", "2.5")
     used = []
-    before, after = ["--server", "before:1"], ["--server", "after:1"]
+    before = ["--server", "before:1"]
+    after = ["--server", "after:1"]
     for outer, inner in ([], []), (before, []), (before, after):
         run([*outer, "topic", "list", *inner], connect=broker.connect)
         used.append(broker.dialled)

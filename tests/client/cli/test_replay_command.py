@@ -130,7 +130,8 @@ def test_follow_resumes_after_an_outage_longer_than_the_timeout(
     words = ("replay", "orders", "--follow", "--limit", "4", "--json", "--timeout", "0.2")
     assert run(words, connect=restarted) is Exit.OK
     found = names(capsys.readouterr().out.splitlines())
-    assert (sorted(found), found[-1]) == (["a", "b", "c", "d"], "d")
+    assert sorted(found) == ["a", "b", "c", "d"]
+    assert found[-1] == "d"
 
 
 @pytest.mark.parametrize(

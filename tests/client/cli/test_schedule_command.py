@@ -178,5 +178,6 @@ def test_invalid_arguments_print_one_error_line(
 def test_expiry_overlap_and_trigger(chronos: Lines) -> None:
     options = ("--every", "1m", "--expires-after", "30s", "--overlap", "skip", "--json")
     put = json.loads(chronos("put", "sync", "orders", "x", *options)[0])
-    assert (put["expires_after"], put["overlap"]) == (30, "skip")
+    assert put["expires_after"] == 30
+    assert put["overlap"] == "skip"
     assert chronos("trigger", "beat")[0].startswith("beat: published beat/trigger/")

@@ -31,10 +31,13 @@ def contents(out: Path) -> dict[str, bytes]:
 
 def test_a_named_node_binds_all_addresses_and_advertises_its_name(tmp_path: Path) -> None:
     init(tmp_path, "n1=db-0.db.svc:9001,n2=[fd00::2]:9001", "--host", "db.example")
-    n1, n2 = config_of(tmp_path / "n1.toml"), config_of(tmp_path / "n2.toml")
+    n1 = config_of(tmp_path / "n1.toml")
+    n2 = config_of(tmp_path / "n2.toml")
     assert {n1.listen.host, n1.peer_listen.host, n1.http.host} == {"0.0.0.0"}
-    assert (str(n1.advertise), str(n1.peer_advertise)) == ("db-0.db.svc:9000", "db-0.db.svc:9001")
-    assert (str(n2.listen), n2.insecure_i_know) == ("[fd00::2]:9000", False)
+    assert str(n1.advertise) == "db-0.db.svc:9000"
+    assert str(n1.peer_advertise) == "db-0.db.svc:9001"
+    assert str(n2.listen) == "[fd00::2]:9000"
+    assert n2.insecure_i_know is False
     assert hosts_of(Path(n1.tls_cert).read_bytes())[:2] == ["db-0.db.svc", "db.example"]
 
 
@@ -42,7 +45,8 @@ def test_without_nodes_the_node_is_standalone_and_can_have_workers(tmp_path: Pat
     out = tmp_path / 'a "quoted" \\ name'
     init(out, "--host", "db.example")
     config = replace(config_of(out / "node.toml"), workers=2)
-    assert (config.in_cluster, config.tls_key) == (False, str(out / "node.key"))
+    assert config.in_cluster is False
+    assert config.tls_key == str(out / "node.key")
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,8 @@ def test_top_retries_during_an_outage_unless_once_is_set(
     words = ("top", "--json", "--interval", "0.1")
     assert run(words, connect=node.connect) is Exit.ERROR
     out, err = capsys.readouterr()
-    assert (len(out.splitlines()), err) == (1, "error: go away\n")
+    assert len(out.splitlines()) == 1
+    assert err == "error: go away\n"
     node.outcomes = [None, Timeout("away")]
     assert run((*words, "--once"), connect=node.connect) is Exit.TRY_AGAIN
 

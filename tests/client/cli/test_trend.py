@@ -21,7 +21,8 @@ def sample(now_ms: int, *, started_ms: int = 0, **topic: int | list[int]) -> Nod
 
 def test_one_sample_gives_no_rate() -> None:
     [topic] = Trend().add(sample(5000, published=70, lateness=[9, 0, 0, 0]))
-    assert (topic.published, topic.late_p50_ms) == (None, None)
+    assert topic.published is None
+    assert topic.late_p50_ms is None
 
 
 def test_rates_use_the_last_two_samples() -> None:
@@ -36,11 +37,14 @@ def test_lateness_covers_the_last_minute() -> None:
     trend = Trend()
     trend.add(sample(0, lateness=[0, 0, 0, 0]))
     [topic] = trend.add(sample(10_000, lateness=[0, 0, 50, 0]))
-    assert (topic.late_p50_ms, topic.late_p99_ms) == (100, 100)
+    assert topic.late_p50_ms == 100
+    assert topic.late_p99_ms == 100
     [topic] = trend.add(sample(30_000, lateness=[950, 0, 50, 0]))
-    assert (topic.late_p50_ms, topic.late_p99_ms) == (1, 100)
+    assert topic.late_p50_ms == 1
+    assert topic.late_p99_ms == 100
     [topic] = trend.add(sample(70_000, lateness=[960, 0, 50, 0]))
-    assert (topic.late_p50_ms, topic.late_p99_ms) == (1, 1)
+    assert topic.late_p50_ms == 1
+    assert topic.late_p99_ms == 1
 
 
 def test_a_node_restart_resets_the_trend() -> None:
@@ -56,9 +60,11 @@ def test_recreating_a_topic_resets_the_trend() -> None:
     trend = Trend()
     trend.add(sample(0, published=1000, lateness=[900, 0, 100, 0]))
     [topic] = trend.add(sample(2000, published=4))
-    assert (topic.published, topic.late_p99_ms) == (None, None)
+    assert topic.published is None
+    assert topic.late_p99_ms is None
     [topic] = trend.add(sample(3000, published=7, lateness=[7, 0, 0, 0]))
-    assert (topic.published, topic.late_p99_ms) == (3, 1)
+    assert topic.published == 3
+    assert topic.late_p99_ms == 1
 
 
 @pytest.mark.parametrize(

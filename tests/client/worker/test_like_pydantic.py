@@ -80,7 +80,9 @@ class Generator:
     def record(self, depth, in_model):
         define = self.rng.choice([dataclass, pydantic_dataclass, typed_dict, model])
         config = self.rng.choice(CONFIGS)
-        hints, ours, theirs = {}, {}, {}
+        hints = {}
+        ours = {}
+        theirs = {}
         for name in self.rng.sample(["type", "dry_run", "ref"], self.rng.randint(1, 3)):
             field = self.any(self.rng.randrange(depth), in_model or define is model)
             hints[name] = field.kind
@@ -89,7 +91,8 @@ class Generator:
                 key = name.upper()
                 alias = self.rng.choice([key, AliasChoices("other", key)])
                 hints[name] = Annotated[field.kind, Field(alias=key, validation_alias=alias)]
-            ours[key], theirs[key] = field.ours, field.theirs
+            ours[key] = field.ours
+            theirs[key] = field.theirs
         if self.rng.random() < 0.1:
             ours["unknown"] = theirs["unknown"] = 1
         return Case(define(next(self.names), hints, {"title": "T"} | config), ours, theirs)

@@ -83,13 +83,15 @@ async def test_a_long_wait_uses_no_attempt_and_keeps_the_order(db):
 
 
 async def test_an_event_that_waits_for_a_turn_moves_to_an_idle_worker(db):
-    busy, idle = Calls(1), Calls(1)
+    busy = Calls(1)
+    idle = Calls(1)
     async with busy.worker.running(db):
         await keep_busy(db, 1, seconds=4)
         await publish(db, "high")
         async with idle.worker.running(db):
             await trio.sleep(2)
-    assert (busy.started, idle.started) == (["low"], ["high"])
+    assert busy.started == ["low"]
+    assert idle.started == ["high"]
 
 
 async def test_a_timeout_frees_its_turn(db):

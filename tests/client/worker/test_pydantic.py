@@ -120,7 +120,9 @@ def test_a_model_that_would_lose_a_value_is_refused(value):
     "kind", [Paid | Shipped, Annotated[Paid | Shipped, Field(discriminator="kind")]]
 )
 async def test_a_handler_receives_a_union_of_models(chronos_broker, kind):
-    sent, seen, worker = [Paid(), Shipped(sentAt="2041-01-05T09:00Z")], [], Worker()
+    sent = [Paid(), Shipped(sentAt="2041-01-05T09:00Z")]
+    seen = []
+    worker = Worker()
 
     @worker.handler("t", group="g")
     async def handle(change: kind) -> None:

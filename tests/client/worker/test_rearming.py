@@ -12,7 +12,8 @@ from chronosdb.client import Delivery, Worker
 )
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_the_timer_goes_on_or_warns(chronos_broker, caplog, *, key, options, runs, warnings):
-    seen, worker = [], Worker()
+    seen = []
+    worker = Worker()
 
     @worker.handler("t", group="g")
     async def handle(event: Delivery) -> None:
@@ -26,4 +27,5 @@ async def test_the_timer_goes_on_or_warns(chronos_broker, caplog, *, key, option
         await db.publish("t", b"poll", key=key, message_id="parcel-7")
         async with worker.running(db):
             await trio.sleep(2.5)
-    assert (len(seen), caplog.text.count("pass replace=True")) == (runs, warnings)
+    assert len(seen) == runs
+    assert caplog.text.count("pass replace=True") == warnings

@@ -18,7 +18,8 @@ async def test_timers_keep_local_time_through_clock_changes_crashes_and_outages(
 ) -> None:
     del autojump_clock
     example = runpy.run_path(str(ROOT / "docs/examples/recurring_timers.py"))
-    worker, preferences = example["worker"], example["preferences"]
+    worker = example["worker"]
+    preferences = example["preferences"]
     async with Broker(START) as broker, broker.connect() as db:
         async with worker.running(db):
             for user in ("ada", "bob"):

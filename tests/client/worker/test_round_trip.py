@@ -165,7 +165,8 @@ def test_a_generic_and_recursive_struct_has_its_constraints():
 
 
 def test_validators_and_field_defaults_apply_inside_a_struct():
-    decode, form = decoder(Linked, "x"), b'{"url": "http://a.b", "name": "x", "defaults": %b}'
+    decode = decoder(Linked, "x")
+    form = b'{"url": "http://a.b", "name": "x", "defaults": %b}'
     assert decode(form % b'{"cents": 1}') == Linked(
         pydantic.HttpUrl("http://a.b"), "X", Defaults(1, 3)
     )

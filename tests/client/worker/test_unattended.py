@@ -34,7 +34,8 @@ async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, ca
     await db.publish_many("t", [Event(payload=b"hang"), Event(payload=b"fine")])
     async with (worker := worker_of(handle, timeout=0.2)).running(db):
         await trio.sleep(5)
-        assert (worker.status().lost_threads, worker.status().healthy) == (2, True)
+        assert worker.status().lost_threads == 2
+        assert worker.status().healthy is True
     assert handled == ["fine"]
     assert "in ask_the_bank" in caplog.text
     assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 0.2 s"])
@@ -73,11 +74,13 @@ async def test_a_call_that_ignores_its_timeout_makes_the_worker_unhealthy(db) ->
         await trio.sleep(4)
         assert worker.status().healthy
         await trio.sleep(10)
-        assert (worker.status().stuck, worker.status().healthy) == (True, False)
+        assert worker.status().stuck is True
+        assert worker.status().healthy is False
 
 
 async def test_def_middleware_runs_in_the_handlers_thread_inside_async_middleware(db) -> None:
-    steps, local = [], threading.local()
+    steps = []
+    local = threading.local()
     worker = worker_of(lambda: steps.append(local.connection))
 
     @worker.middleware
@@ -118,7 +121,8 @@ async def test_middleware_sees_a_timeout_and_cannot_make_it_a_success(db, instea
 
     await run_for(60, worker, db)
     reason = "too slow" if instead else "TimeoutError: the handler exceeded its timeout of 10 s"
-    assert (len(seen), await outcome(db)) == (1 if instead else 2, (0, [reason]))
+    assert len(seen) == (1 if instead else 2)
+    assert await outcome(db) == (0, [reason])
     assert instead or "in ask_the_bank" in caplog.text
 
 
@@ -138,7 +142,8 @@ async def test_def_middleware_sees_a_late_return_as_a_timeout(db, unblock) -> No
 
 
 async def test_max_events_is_exact_and_every_call_is_reported(db) -> None:
-    reports, worker = [], Worker(grace=1)
+    reports = []
+    worker = Worker(grace=1)
 
     @worker.handler("t", group="g", concurrency=3)
     async def handle(text: str) -> None:
@@ -163,7 +168,8 @@ async def test_a_stall_past_the_ack_timeout_repeats_nothing(db, autojump_clock) 
         await trio.sleep(1)
 
     await run_for(60, worker_of(handle), db, events=3)
-    assert (attempts, await outcome(db)) == ([1, 1, 1], (0, []))
+    assert attempts == [1, 1, 1]
+    assert await outcome(db) == (0, [])
 
 
 @pytest.mark.parametrize("concurrency", [1, 6])

@@ -59,7 +59,8 @@ async def outcome(db: Client) -> tuple[int, list[str]]:
 
 
 async def test_concurrency_is_reached_and_not_exceeded(db) -> None:
-    began, starts = trio.current_time(), []
+    began = trio.current_time()
+    starts = []
 
     async def handle(_event) -> None:
         starts.append(round(trio.current_time() - began))
@@ -128,7 +129,8 @@ async def test_a_timeout_cancels_the_call_and_counts_as_a_failure(db) -> None:
 
 
 async def test_the_rate_limit_spaces_calls_and_does_not_delay_stopping(db) -> None:
-    began, calls = trio.current_time(), []
+    began = trio.current_time()
+    calls = []
 
     async def handle(event) -> None:
         calls.append((round(trio.current_time() - began), event.attempt))
@@ -150,7 +152,8 @@ async def test_the_end_of_the_grace_period_is_not_a_failure(db) -> None:
     async def handle() -> None:
         await trio.sleep_forever()
 
-    began, worker = trio.current_time(), worker_of(handle)
+    began = trio.current_time()
+    worker = worker_of(handle)
     for events in (1, 0, 0, 0, 0, 0):
         await run_for(1, worker, db, events)
     assert trio.current_time() - began == pytest.approx(36, abs=1)
@@ -209,7 +212,8 @@ async def test_advancing_the_clock_waits_for_threads(db, chronos_broker) -> None
 
 
 async def test_lifespan_and_middleware_enclose_the_handler(db) -> None:
-    steps, topic = [], ContextVar("topic")
+    steps = []
+    topic = ContextVar("topic")
 
     @asynccontextmanager
     async def lifespan(_db):

@@ -75,7 +75,8 @@ def _batch(data: bytes) -> Feature:
 def _builder(data: bytes) -> Feature:
     """Check that joining batch slices equals encoding their rows. Byte 0 selects the slices."""
     cuts, *blobs = data[:1], *data[1:].split(b"|cut|")
-    builder, expected = BatchBuilder(), []
+    builder = BatchBuilder()
+    expected = []
     for blob in blobs:
         try:
             batch = EventBatch(blob)
@@ -88,7 +89,8 @@ def _builder(data: bytes) -> Feature:
         return None
     built = builder.build()
     assert built == encode_batch(expected)
-    assert (builder.count, builder.nbytes) == (len(expected), len(built))
+    assert builder.count == len(expected)
+    assert builder.nbytes == len(built)
     due = struct.pack(f"<{len(expected)}q", *range(len(expected)))
     assert [row.due_ms for row in _rows(EventBatch(builder.build(due)))] == [*range(len(expected))]
     return min(len(expected), 5), len(blobs) > 1

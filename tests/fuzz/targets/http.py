@@ -65,7 +65,8 @@ def _receipt(data: bytes) -> Feature:
     except InvalidArgument:
         assert text != _RECEIPT
         return "refused"
-    assert (text, found) == (_RECEIPT, (3, _LEASE))
+    assert text == _RECEIPT
+    assert found == (3, _LEASE)
     return "accepted"
 
 

@@ -84,7 +84,8 @@ def run_meta(data: bytes) -> Feature:
     row = Row(b"id", 1, b"", data, b"")
     [found] = records_in(encode(EventBatch(encode_batch([row]))))
     last = records_in(encode(EventBatch(encode_batch([row] * 32))))[-1]  # Takes the shortcut.
-    assert (last.timestamp, last.headers) == (found.timestamp, found.headers)
+    assert last.timestamp == found.timestamp
+    assert last.headers == found.headers
     return min(len(found.headers), 5), found.timestamp == 1
 
 

@@ -88,7 +88,8 @@ def _call(data: bytes) -> Feature:
     if not line.sent:
         return "answer", _outcome(data)
     (answer,) = line.sent
-    asked, told = _envelope(data), msgpack.unpackb(answer)
+    asked = _envelope(data)
+    told = msgpack.unpackb(answer)
     assert told == [1, asked[1], asked[2] == "echo", asked[3] if asked[2] == "echo" else b""]
     return "question", asked[2] == "echo"
 
@@ -122,7 +123,8 @@ def _call_seeds() -> Iterator[bytes]:
 
 def _raft(data: bytes) -> Feature:
     """Check that the Raft channel delivers a valid message or raises BadFrame."""
-    line, heard = _FakePeers(), list[Message]()
+    line = _FakePeers()
+    heard = list[Message]()
 
     def deliver(_peer: str, message: Message) -> None:
         check(message)

@@ -47,7 +47,8 @@ _KEY = b"\2" * 32
 
 def _frames(stream: bytes, step: int) -> tuple[list[bytes], Feature]:
     """Read `stream` in chunks of `step` bytes. Return its complete frames and any error."""
-    reader, found = FrameReader(), list[bytes]()
+    reader = FrameReader()
+    found = list[bytes]()
     try:
         for at in range(0, len(stream), step):
             reader.receive(stream[at : at + step])
@@ -167,9 +168,12 @@ def _fix_up_handshake(data: bytes, random: Random) -> bytes:
 
 def _sealed(data: bytes) -> Feature:
     """Check that frames are accepted unchanged and in order, up to the first invalid one."""
-    reader, opener, sealer = FrameReader(), Opener(_KEY), Sealer(_KEY)
+    reader = FrameReader()
+    opener = Opener(_KEY)
+    sealer = Sealer(_KEY)
     reader.trust()
-    found, ended = b"", None
+    found = b""
+    ended = None
     reader.receive(data)
     kinds = []
     try:
@@ -191,7 +195,9 @@ def _sealed_seeds() -> Iterator[bytes]:
 
 def _fix_up_sealed(data: bytes, random: Random) -> bytes:
     """Recompute the length and MAC of most frames."""
-    sealer, repairs, at = Sealer(_KEY), b"", 0
+    sealer = Sealer(_KEY)
+    repairs = b""
+    at = 0
     while at + 21 < len(data):
         length = min(int.from_bytes(data[at : at + 4], "big"), len(data) - at - 4)
         body = data[at + 5 : max(at + 4 + length - 16, at + 5)]

@@ -115,7 +115,8 @@ def _schedule(data: bytes) -> Feature:
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         return error_feature(error)
     try:
-        rule, catch_up = rule_of(spec.timetable, NOW_MS), catch_up_of(spec)
+        rule = rule_of(spec.timetable, NOW_MS)
+        catch_up = catch_up_of(spec)
     except InvalidArgument as error:
         return error_feature(error)
     away = NOW_MS + 3_600_000  # The node was down for an hour.
@@ -131,7 +132,8 @@ def _schedule(data: bytes) -> Feature:
 
 def _quantity(data: bytes) -> Feature:
     """Check that the text parsers raise only ValueError, and durations and sizes round-trip."""
-    text, features = _text(data), []
+    text = _text(data)
+    features = []
     for parse, show in (
         (parse_duration_ms, format_duration),
         (parse_size_bytes, format_size),
@@ -239,22 +241,36 @@ def _fix_up_line(data: bytes, random: Random) -> bytes:
 
 
 def _view_seeds() -> list[bytes]:
-    cursor, pending = Cursor(10), PendingSet()
+    cursor = Cursor(10)
+    pending = PendingSet()
     cursor.settle(12, 14)
     pending.add_range(3, 70_000)
     return [cursor.to_bytes(), pending.to_bytes()]
 
 
 _JSON_VALUES: tuple[Any, ...] = (
-    *(None, True, 0, -1, 1.5, 2**63, 1e400, "", "x" * 200, "é\ud800", "2030-01-31T08:00:00Z"),
-    *(
-        "0001-01-01T00:00:00+23:59",
-        "9999-12-31T23:59:59.999999-23:59",
-        "30s",
-        "1.5h",
-        "9" * 19 + "d",
-    ),
-    *("aGVsbG8=", "not base64", [], {}, {"a": [1]}, {"a": 1, "b": 2**64}),
+    None,
+    True,
+    0,
+    -1,
+    1.5,
+    2**63,
+    1e400,
+    "",
+    "x" * 200,
+    "é\ud800",
+    "2030-01-31T08:00:00Z",
+    "0001-01-01T00:00:00+23:59",
+    "9999-12-31T23:59:59.999999-23:59",
+    "30s",
+    "1.5h",
+    "9" * 19 + "d",
+    "aGVsbG8=",
+    "not base64",
+    [],
+    {},
+    {"a": [1]},
+    {"a": 1, "b": 2**64},
 )
 _LINES = (
     b'{"payload":"hello","id":"pay-42","key":"u7","at":"2030-01-31T08:00:00Z","meta":{"k":"v"}}\n',
@@ -263,20 +279,28 @@ _LINES = (
     b'Title\r\nID;At;Payload\r\n1;2030-01-31 08:00Z;"a;""b""\nc"\r\n',
 )
 _CRONS = (
-    *(
-        b"30 2 * * MON",
-        b"*/5 0-23/2 1,15 JAN-DEC *",
-        b"0 0 L * *",
-        b"0 12 LW * *",
-        b"0 0 * * MON#1",
-    ),
-    *(b"0 0 * * 5L", b"* * * * * *", b"0 0 29 2 *", b"59 59 23 31 12 7"),
+    b"30 2 * * MON",
+    b"*/5 0-23/2 1,15 JAN-DEC *",
+    b"0 0 L * *",
+    b"0 12 LW * *",
+    b"0 0 * * MON#1",
+    b"0 0 * * 5L",
+    b"* * * * * *",
+    b"0 0 29 2 *",
+    b"59 59 23 31 12 7",
 )
 _CRON_WORDS = (b"*", b"/", b"-", b",", b"L", b"W", b"#", b" ", b"MON", b"FEB", b"59", b"31", b"29")
 _TOKEN = Token(1, "orders", "scheduled", 0, None, b"u7", None, {0: m.ReplayPlace(9, 3, 0)})
 _QUANTITIES = (
-    *(b"30s", b"1.5h", b"64KiB", b"0", b"2030-01-31T08:00:00+02:00", b"1900000000000"),
-    *(b"n1:9000,[::1]:9000", b"retention_ms=7d", b"earliest"),
+    b"30s",
+    b"1.5h",
+    b"64KiB",
+    b"0",
+    b"2030-01-31T08:00:00+02:00",
+    b"1900000000000",
+    b"n1:9000,[::1]:9000",
+    b"retention_ms=7d",
+    b"earliest",
 )
 _TOML = b"""
 segment_bytes = "512MB"  # a comment

@@ -25,7 +25,8 @@ _WELCOME = m.Welcome(PROTOCOL_VERSION, "c" * 32, "node", 0, 30_000)
 
 def _frames(data: bytes) -> Feature:
     """Check that frames decode correctly whether they arrive whole or byte by byte."""
-    whole, pieces = FrameDecoder(_LIMIT), FrameDecoder(_LIMIT)
+    whole = FrameDecoder(_LIMIT)
+    pieces = FrameDecoder(_LIMIT)
     whole.feed(data)
     found, ended = _drained(whole)
     slowly: list[bytes] = []
@@ -53,7 +54,8 @@ def _drained(decoder: FrameDecoder) -> tuple[list[bytes], Feature]:
 
 def _session(data: bytes) -> Feature:
     """Feed bytes to a session. The first byte selects its role and handshake state."""
-    kind, stream = data[:1] or b"\0", data[1:]
+    kind = data[:1] or b"\0"
+    stream = data[1:]
     role = Role.SERVER if kind[0] & 1 else Role.CLIENT
     runs = []
     for step in (len(stream) or 1, 7):
@@ -135,7 +137,8 @@ def fix_up_frames(data: bytes, random: Random) -> bytes:
 
 def _fix_up_session(data: bytes, random: Random) -> bytes:
     """Keep the complete frames and change one message."""
-    decoder, first = FrameDecoder(MAX_FRAME_BYTES), data[:1]
+    decoder = FrameDecoder(MAX_FRAME_BYTES)
+    first = data[:1]
     decoder.feed(data[1:])
     bodies, _ = _drained(decoder)
     if not bodies:
@@ -149,7 +152,8 @@ def _frame_seeds() -> list[bytes]:
 
 
 def _session_seeds() -> Iterator[bytes]:
-    hello, welcome = frame(m.encode(_HELLO)), frame(m.encode(_WELCOME))
+    hello = frame(m.encode(_HELLO))
+    welcome = frame(m.encode(_WELCOME))
     yield b"\1" + hello + frame(m.encode(m.Ping(1)))
     yield b"\0" + welcome + frame(m.encode(m.Pong(1, 2)))
     # Skip the handshake message, and Closing, after which nothing is read.

@@ -226,7 +226,8 @@ async def test_a_denied_request_has_no_effect(autojump_clock):
         assert node.disk.calls == []
         assert [p.id.topic for p in node.node.mode.partition_manager.open_partitions()] == ["t"]
         assert (await admin.call(m.DescribeGroup, "t", "g")).group == group
-        assert (client.arrived(), client.streamed) == ([], [])
+        assert client.arrived() == []
+        assert client.streamed == []
 
 
 async def test_a_request_that_opens_a_partition_is_authorized_once(autojump_clock):

@@ -53,8 +53,11 @@ async def test_a_restored_event_is_as_it_was_when_it_was_cancelled(db):
     await db.cancel("t", "a")
     assert await db.restore_cancelled("t") == RestoreResult(restored=1)
     event = await db.get("t", "a")
-    assert (event.state, event.key, event.payload) == ("pending", b"ann", b"a")
-    assert (event.schedule_ts, event.expires_ts) == (FAR_MS + 5000, FAR_MS + 9000)
+    assert event.state == "pending"
+    assert event.key == b"ann"
+    assert event.payload == b"a"
+    assert event.schedule_ts == FAR_MS + 5000
+    assert event.expires_ts == FAR_MS + 9000
     assert event.meta == {"n": 1}
 
 
@@ -149,7 +152,8 @@ async def test_overdue_events_need_a_choice(db):
     assert await db.restore_cancelled("t", overdue="skip") == RestoreResult(1, overdue=1)
     assert await db.restore_cancelled("t", overdue="deliver") == RestoreResult(1, id_in_use=1)
     event = await db.get("t", "soon")
-    assert (event.state, event.schedule_ts) == ("fired", START_MS + 5000)
+    assert event.state == "fired"
+    assert event.schedule_ts == START_MS + 5000
 
 
 async def test_a_cancel_before_the_dedup_window_is_forgotten(autojump_clock):
@@ -192,7 +196,9 @@ async def test_pages_may_end_inside_a_record(autojump_clock, monkeypatch, module
         cancelled = await Api(node).call("POST", "/topics/t/cancel", all=True)
         period = {"since": cancelled["since"], "until": cancelled["until"]}
         restored = await Api(node).call("POST", "/topics/t/restore", **period)
-        assert (restored["count"], restored["skipped"], restored["more"]) == (5, 0, False)
+        assert restored["count"] == 5
+        assert restored["skipped"] == 0
+        assert restored["more"] is False
         assert await pending(db) == [*"abcde"]
 
 
@@ -204,7 +210,8 @@ async def test_a_replay_by_cancel_time_resumes_after_any_event(autojump_clock):
         await db.cancel_where("t")
         events = [event async for event in db.replay("t", by="cancelled")]
         names = [event.message_id for event in events]
-        assert (names[0], sorted(names)) == ("e", [*"abcdef"])
+        assert names[0] == "e"
+        assert sorted(names) == [*"abcdef"]
         assert events[0].cancelled_ts + 5000 <= events[1].cancelled_ts
         assert {(one.state, one.fired_ts, one.position) for one in events} == {
             ("cancelled", None, None)
@@ -245,7 +252,8 @@ async def test_a_node_of_the_previous_release_refuses_clearly(autojump_clock):
 @pytest.mark.parametrize("count", [5000, soak(100_000)])
 async def test_a_failover_during_a_restore_loses_and_repeats_nothing(clock, count):
     names = [f"{n:06}" for n in range(count + count // 10)]
-    meant, mistaken = names[: count // 10], names[count // 10 :]
+    meant = names[: count // 10]
+    mistaken = names[count // 10 :]
     async with cluster(clock, "n1", "n2", "n3") as nodes, nodes.library() as db:
         [leader] = (await nodes.topic("t", 1)).leaders
         for at in range(0, len(names), 5000):
@@ -254,7 +262,8 @@ async def test_a_failover_during_a_restore_loses_and_repeats_nothing(clock, coun
             await db.publish_many("t", events)
         await db.cancel_where("t", end=FAR_MS + len(meant))
         await trio.sleep(1)
-        period, seen = CancelPeriod(), []
+        period = CancelPeriod()
+        seen = []
         assert await db.cancel_where("t", period=period) == count
 
         async def fail_over():

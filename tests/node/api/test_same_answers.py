@@ -39,7 +39,9 @@ class Site:
     """A topic "t", with a client of each kind."""
 
     def __init__(self, db, api, producers):
-        self.db, self.api, self._producers = db, api, producers
+        self.db = db
+        self.api = api
+        self._producers = producers
 
     async def place(self, message_id, key, distance):
         raw = key and key.encode()
@@ -86,7 +88,8 @@ async def in_python(site, topic, message_id, key, at):
 
 
 async def over_http(site, topic, message_id, key, at):
-    path, query = f"/topics/{topic}/events/{message_id}", {} if key is None else {"key": key}
+    path = f"/topics/{topic}/events/{message_id}"
+    query = {} if key is None else {"key": key}
     method, body = ("DELETE", None) if at is None else ("PATCH", {"at": at})
     answer = (await site.api.send(method, path, params=query, json=body)).json()
     if outcome := answer.get("outcome") or answer.get("details", {}).get("outcome"):
@@ -137,13 +140,16 @@ async def test_a_lookup_by_id_finds_the_same_event(clock, start):
             assert (event is not None) == bool(matches), name
             if event is not None:
                 assert (event.key and event.key.decode()) == answer.get("key") == matches[0], name
-                assert (event.partition, event.offset) == (answer["partition"], answer["offset"])
+                assert event.partition == answer["partition"]
+                assert event.offset == answer["offset"]
 
 
 @everywhere
 async def test_a_search_by_key_finds_the_same_events(clock, start):
     async with start(clock) as site:
-        db, api, ids = site.db, site.api, [f"e{distance}" for distance in range(PARTITIONS)]
+        db = site.db
+        api = site.api
+        ids = [f"e{distance}" for distance in range(PARTITIONS)]
         for distance, message_id in enumerate(ids):
             await site.place(message_id, A, distance)
             await site.place(f"other{distance}", B, distance)
@@ -216,7 +222,9 @@ async def test_a_replay_of_a_key_follows_a_java_producer_in_a_wide_topic(clock):
 @pytest.mark.parametrize("through_http", [False, True])
 async def test_dead_letters_are_selected_alike(clock, action, through_http):
     async with standalone(clock) as site:
-        db, api, path = site.db, site.api, "/topics/t/dead-letters"
+        db = site.db
+        api = site.api
+        path = "/topics/t/dead-letters"
         async with db.consume("t", group="g") as events:
             for message_id, reason in (("a", "x"), ("b", "y"), ("c", "x")):
                 before = (await db.stats()).now_ms

@@ -55,7 +55,8 @@ async def check_event_operations(session, partition):
         await session.reschedule(*where, b"b", MAX_TIME_MS + 1)
     assert await session.reschedule(*where, b"b", LATER_MS + 1) == "rescheduled"
     found = await session.get(*where, b"b")
-    assert (found.state, found.offset) == ("pending", 1)
+    assert found.state == "pending"
+    assert found.offset == 1
     assert EventBatch(found.batch).due[0] == LATER_MS + 1
     assert (await session.get(*where, b"c")).state == "cancelled"
     assert (await session.get(*where, b"d")).state == ""

@@ -77,7 +77,8 @@ async def test_a_cancel_is_undone_over_http(clock, start):
         cancel_id = (await api.post("/topics/t/cancel", all=True))["cancel_id"]
         await api.delete("/topics/t/events/e0")
         done = await api.post("/topics/t/restore", cancel_id=cancel_id)
-        assert (done["count"], done["left_alone"]["cancelled_again"]) == (8, 1)
+        assert done["count"] == 8
+        assert done["left_alone"]["cancelled_again"] == 1
         await api.post("/topics/t/restore", 400, cancel_id="")
 
 
@@ -115,7 +116,8 @@ async def test_a_lost_cancel_id_restores_nothing(clock, lost_id):
 
 
 async def test_an_undo_does_not_wait_for_a_read_per_event(clock, monkeypatch):
-    reads, read = [], InlineThreads.read_briefly
+    reads = []
+    read = InlineThreads.read_briefly
     monkeypatch.setattr(InlineThreads, "read_briefly", lambda *call: reads.append(read(*call)))
     async with topic(clock) as (_, db):
         events = [prepare_event("t", b"", key=str(n), at=FAR_MS) for n in range(1000)]

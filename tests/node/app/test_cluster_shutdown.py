@@ -15,7 +15,8 @@ from tests.support.in_cluster import cluster
 @pytest.mark.slow
 async def test_a_node_can_stop_while_opening_new_replicas(clock: MockClock) -> None:
     async with cluster(clock) as three:
-        node, client = three["n1"], await three["n2"].connect()
+        node = three["n1"]
+        client = await three["n2"].connect()
 
         async def create() -> None:
             with suppress(Overloaded):  # The topic is created, but may not be served in time.

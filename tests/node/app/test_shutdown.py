@@ -127,7 +127,8 @@ async def test_the_data_directory_is_locked_until_the_node_stops(clock: MockCloc
 
 async def test_topic_creation_completes_after_the_client_disconnects(clock: MockClock) -> None:
     async with broker(clock) as node:
-        hasty, patient = await node.connect(), await node.connect()
+        hasty = await node.connect()
+        patient = await node.connect()
         node.threads.delay_s = lambda: 0.01
         await hasty.post(m.CreateTopic(1, "t", 3, {}))
         await hasty.drain(1)

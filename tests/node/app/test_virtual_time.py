@@ -26,5 +26,7 @@ async def test_an_event_fires_at_the_exact_millisecond_however_far_ahead(
         assert await client.drain() == []
         await node.advance(due_ms - node.now_ms)
         [got] = await client.drain()
-        assert (got.message_id, got.sent_ms, got.arrived_ms) == ("far", due_ms, due_ms)
+        assert got.message_id == "far"
+        assert got.sent_ms == due_ms
+        assert got.arrived_ms == due_ms
         await client.ack(got)

@@ -21,11 +21,14 @@ node = fixture_of(broker)
 async def test_a_delayed_event_is_published_consumed_and_acked(node, db) -> None:
     await db.create_topic("orders", partitions=4)
     result = await db.publish("orders", b"payload", message_id="pay-42", after=30.0, key=b"u7")
-    assert (result.message_id, result.duplicate) == ("pay-42", False)
+    assert result.message_id == "pay-42"
+    assert result.duplicate is False
     async with db.consume("orders", group="billing") as events:
         async for event in events:
             async with event:
-                assert (event.payload, event.key, event.lateness_ms) == (b"payload", b"u7", 0)
+                assert event.payload == b"payload"
+                assert event.key == b"u7"
+                assert event.lateness_ms == 0
                 assert node.now_ms == START_MS + 30_000
             break
     stored = await db.get("orders", "pay-42", key=b"u7")

@@ -60,7 +60,10 @@ class Load:
     """A publisher and a consumer, and what the node has confirmed to them."""
 
     def __init__(self):
-        self.sent, self.stored, self.delivered, self.acked = {}, {}, set(), set()
+        self.sent = {}
+        self.stored = {}
+        self.delivered = set()
+        self.acked = set()
         self._numbers = count()
         self._start_ms = now_ms()
 
@@ -98,8 +101,10 @@ class Load:
         """Compare every event; `stored` and `acked` must have come back. Return the count."""
         found = set()
         async for event in db.replay("t"):
-            sent, place = self.sent[event.message_id], (event.partition, event.offset)
-            assert (event.payload, event.schedule_ts) == (sent.payload, sent.schedule_ts)
+            sent = self.sent[event.message_id]
+            place = (event.partition, event.offset)
+            assert event.payload == sent.payload
+            assert event.schedule_ts == sent.schedule_ts
             assert self.stored.get(event.message_id, place) == place
             assert event.message_id not in found
             found.add(event.message_id)
@@ -134,7 +139,8 @@ async def succeed(*words):
 
 async def kill_midway(words, directory, pattern, size=100_000):
     """Run a command, and kill -9 it when it has written a matching file of this size."""
-    script, started_s = Path(sys.executable).with_name("chronos"), now_ms() / 1000
+    script = Path(sys.executable).with_name("chronos")
+    started_s = now_ms() / 1000
     process = await trio.lowlevel.open_process([script, *words], stdout=subprocess.DEVNULL)
     while process.poll() is None:
         with suppress(FileNotFoundError):
@@ -154,7 +160,8 @@ async def refusal(node):
 
 
 async def backup_and_restore(home, source, target, *, faults=True):
-    vault, load = home / "backup", Load()
+    vault = home / "backup"
+    load = Load()
     async with Deployment(source, home / "old") as old:
         await old.start()
         create = ("backup", "create", str(vault), "--server", old.servers)
@@ -164,7 +171,8 @@ async def backup_and_restore(home, source, target, *, faults=True):
                 for _ in range(2):
                     await kill_midway(create, vault, "*")
                 await succeed(*create)
-            stored, acked = set(load.stored), set(load.acked)
+            stored = set(load.stored)
+            acked = set(load.acked)
             if source == "cluster":
                 await old.nodes[0].kill()
             report = await succeed(*create)
@@ -188,7 +196,8 @@ async def restore_with_faults(vault, node, restore):
     blob.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
     for words in (("backup", "verify", str(vault)), restore):
         done = await chronos(*words)
-        assert (done.code, str(blob) in done.err) == (1, True), done.err
+        assert done.code == 1, done.err
+        assert str(blob) in done.err, done.err
     blob.write_bytes(intact)
     for _ in range(2):
         await kill_midway(restore, node.data_dir, "*.log")
@@ -201,7 +210,8 @@ async def recover(home):
         await old.start()
         async with connect(old.servers, timeout=TIMEOUT_S) as db, trio.open_nursery() as nursery:
             await nursery.start(load.run, db, 20)
-            stored, acked = set(load.stored), set(load.acked)
+            stored = set(load.stored)
+            acked = set(load.acked)
             await trio.sleep(3)  # All replicas have those by then.
             nursery.cancel_scope.cancel()
         for node in old.nodes:
@@ -209,7 +219,8 @@ async def recover(home):
         survivor, *others = old.nodes
         words = ("cluster", "recover", "--data-dir", str(survivor.data_dir))
         unconfirmed = await chronos(*words)
-        assert (unconfirmed.code, "MAY BE MISSING" in unconfirmed.out) == (2, True)
+        assert unconfirmed.code == 2
+        assert "MAY BE MISSING" in unconfirmed.out
         await kill_midway((*words, "--yes"), survivor.data_dir, "recover.incomplete", 0)
         await succeed(*words, "--yes")
         await survivor.start(TIMEOUT_S)

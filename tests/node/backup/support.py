@@ -29,7 +29,8 @@ class Vault(Machine):
 
     async def create(self, db, *, before=None, **options):
         """Take a backup. `before` is (method of the source, number of the call, async action)."""
-        source, calls = BackupSource(db), 0
+        source = BackupSource(db)
+        calls = 0
         if before:
             name, nth, action = before
             method = getattr(source, name)

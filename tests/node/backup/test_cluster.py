@@ -143,7 +143,8 @@ async def test_a_recovered_node_serves_expels_old_members_and_grows_again(nodes)
 
 async def test_a_survivor_that_lost_a_log_serves_the_rest(nodes):
     expected = await lose_cluster(nodes)
-    node, directory = nodes["n1"], f"{DATA_DIR}/partitions/1-0"
+    node = nodes["n1"]
+    directory = f"{DATA_DIR}/partitions/1-0"
     empty_journal(node.disk)
     node.disk.damage(f"{directory}/{0:020d}.log", 70, b"~")
     with pytest.raises(BackupError, match=f"move {directory} away"):

@@ -106,7 +106,8 @@ async def test_a_recreated_topic_is_never_mixed_with_the_old_one(autojump_clock,
 
         await publish(db, "old")
         done = await vault.create(db, before=(method, 2, recreate))
-        assert (done.view.topics, done.manifest.logs) == ({}, ())
+        assert done.view.topics == {}
+        assert done.manifest.logs == ()
         await vault.create(db)
         async with vault.restored() as new:
             assert await pending(new) == await pending(db)
@@ -134,7 +135,8 @@ async def test_a_log_that_diverged_is_copied_again(autojump_clock, sizes):
 
 
 async def test_a_read_inside_a_record_is_not_taken_for_corruption(autojump_clock, monkeypatch):
-    partitions, history = [], Partition.history
+    partitions = []
+    history = Partition.history
     monkeypatch.setattr(Partition, "history", lambda p: partitions.append(p) or history(p))
     async with source(autojump_clock, 1) as (_, db, _):
         await publish(db, "a")

@@ -38,7 +38,8 @@ async def test_damage_to_any_file_is_named_and_the_next_backup_is_intact(autojum
         await vault.create(db)
         intact = vault.disk
         for path in set(intact.files()) - {"/backup/backup.lock"}:
-            vault.disk, target = intact.copy(), Vault()
+            vault.disk = intact.copy()
+            target = Vault()
             DAMAGE[damage](vault.disk, path)
             with pytest.raises(BackupError, match=path):
                 raise verify_backups(vault.repository)[1][0]

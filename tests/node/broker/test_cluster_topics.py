@@ -186,7 +186,8 @@ async def test_a_node_stays_fenced_until_its_replicas_are_open(
     info = await nodes.topic(partitions=2)
     node = nodes[info.leaders[0]]
     await node.kill()
-    opens, hold = trio.Event(), ReplicaManager.hold
+    opens = trio.Event()
+    hold = ReplicaManager.hold
 
     async def hold_later(*args: Any) -> None:
         await opens.wait()

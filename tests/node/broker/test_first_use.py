@@ -32,7 +32,9 @@ async def test_unused_partitions_have_no_files(node) -> None:
     client = await node.connect()
     await client.create_topic("t", 3)
     [topic] = (await client.call(m.Stats)).node.topics
-    assert (topic.name, topic.partitions, folders(node)) == ("t", 3, [])
+    assert topic.name == "t"
+    assert topic.partitions == 3
+    assert folders(node) == []
     await client.publish(event("a"), partition=1)
     await node.crash()
     assert folders(node) == ["1-1"]
@@ -82,7 +84,8 @@ async def test_pipelined_publishes_keep_their_order_while_the_partition_opens(no
 
 
 async def test_opening_completes_after_the_client_disconnects(node) -> None:
-    hasty, patient = await node.connect(), await node.connect()
+    hasty = await node.connect()
+    patient = await node.connect()
     await hasty.create_topic("t")
     with node.threads.held("open"):
         await hasty.publish_later(event("a"))
@@ -92,7 +95,8 @@ async def test_opening_completes_after_the_client_disconnects(node) -> None:
 
 
 async def test_a_topic_that_is_deleted_during_its_first_use_is_gone(node) -> None:
-    client, operator = await node.connect(), await node.connect()
+    client = await node.connect()
+    operator = await node.connect()
     await client.create_topic("t")
     with node.threads.held("open"):
         first = await client.publish_later(event("a"))

@@ -68,7 +68,8 @@ async def test_a_recreated_topic_starts_empty(node, client, db, restart: bool) -
         await client.reconnect()
     await db.create_topic("t", partitions=3)
     result = await db.publish("t", b"new", message_id="a")
-    assert (result.offset, result.duplicate) == (0, False)
+    assert result.offset == 0
+    assert result.duplicate is False
     await client.subscribe()
     assert [d.payload for d in await client.drain(1000)] == [b"new"]
 
@@ -89,7 +90,8 @@ async def test_exactly_one_of_a_racing_join_and_deletion_succeeds(
 ) -> None:
     """A member of a deleted topic would wait forever."""
     async with broker(clock, seed=seed) as node:
-        client, operator = await node.connect(), await node.connect()
+        client = await node.connect()
+        operator = await node.connect()
         await client.create_topic("t")
         await client.unsubscribe(await client.subscribe())
         await client.post(m.Subscribe(100, 9, "t", "g", "shared", "earliest", 1, ""))

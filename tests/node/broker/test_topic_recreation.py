@@ -143,7 +143,8 @@ async def test_an_ack_for_the_old_topic_settles_nothing_in_the_new_one(
             await operator.create_topic("t")
             await operator.publish(event("new"))
             new = await anext(deliveries)
-            assert (held.offset, new.offset) == (0, 0)
+            assert held.offset == 0
+            assert new.offset == 0
             await held.ack()
             assert (await db.group("t", "g")).lag == 1
         async with db.consume("t", group="g") as deliveries:

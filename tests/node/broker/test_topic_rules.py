@@ -30,7 +30,9 @@ def replicas(view: ClusterView, default: int = 0, **settings: int) -> int:
     return command.settings["replication"]
 
 
-ALIVE, FENCED, LEFT = NodeState.ALIVE, NodeState.FENCED, NodeState.LEFT
+ALIVE = NodeState.ALIVE
+FENCED = NodeState.FENCED
+LEFT = NodeState.LEFT
 
 
 @pytest.mark.parametrize(

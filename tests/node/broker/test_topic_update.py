@@ -49,7 +49,8 @@ async def test_create_topic_accepts_former_values_only(autojump_clock):
 
 
 def test_former_settings_survive_a_snapshot():
-    state, restored = ClusterState(), ClusterState()
+    state = ClusterState()
+    restored = ClusterState()
     state.apply(Request("c", 1, 0, CreateTopic("t", 1, {"acks": 1})), 1)
     state.apply(Request("c", 2, 0, UpdateTopic("t", 1, {"acks": 1}, {})), 2)
     restored.restore(state.to_plain())

@@ -34,7 +34,8 @@ def at(*seconds: int) -> list[Entry]:
 )
 def test_common_timestamp_formats_are_parsed(line: str, after_noon_ms: int) -> None:
     [entry] = parse_log("log", line)
-    assert (entry.recorded_ms - NOON_MS, entry.text) == (after_noon_ms, line)
+    assert entry.recorded_ms - NOON_MS == after_noon_ms
+    assert entry.text == line
 
 
 def test_a_time_without_a_zone_is_local() -> None:
@@ -46,7 +47,8 @@ def test_a_time_without_a_zone_is_local() -> None:
 def test_lines_without_a_valid_timestamp_continue_the_previous_record() -> None:
     text = "headline\nStart-Date: 2026-01-31 12:00:00Z\nInstall: zlib\n\n2026-02-31 12:00:00Z no\n"
     [entry] = parse_log("history.log", text)
-    assert (entry.id, entry.recorded_ms) == ("history.log:2", NOON_MS)
+    assert entry.id == "history.log:2"
+    assert entry.recorded_ms == NOON_MS
     assert entry.text.splitlines()[1:] == ["Install: zlib", "2026-02-31 12:00:00Z no"]
 
 
@@ -95,7 +97,8 @@ def test_the_window_respects_the_limit() -> None:
 def test_due_times_keep_the_relative_spacing(times_ms: list[int], span_ms: int) -> None:
     entries = [Entry(str(n), time, "") for n, time in enumerate(sorted(times_ms))]
     table = Timetable(entries, NOON_MS, span_ms)
-    first, whole = entries[0].recorded_ms, table.recorded_ms
+    first = entries[0].recorded_ms
+    whole = table.recorded_ms
     for entry, due_ms in zip(entries, table.due_ms, strict=True):
         share = (entry.recorded_ms - first) / whole if whole else 0
         assert abs(due_ms - NOON_MS - share * span_ms) <= 1

@@ -60,7 +60,10 @@ def evidence_of(directory: Path, *drafts: Draft) -> Evidence:
 
 def test_a_good_log_has_no_violations(tmp_path: Path) -> None:
     found = evidence_of(tmp_path, published(b"a", b"b"), fired(0, 1), *settled(0, 2))
-    assert (found.logs, found.events, found.fired, found.unsettled) == (1, 2, 2, 0)
+    assert found.logs == 1
+    assert found.events == 2
+    assert found.fired == 2
+    assert found.unsettled == 0
     assert found.violations == []
     assert found.stored["b"].payload == b"payload b"
 
@@ -89,7 +92,9 @@ def test_rescheduled_and_cancelled_events_are_not_violations(tmp_path: Path) -> 
     moved = records.move(due([0], DUE_MS + 5), 950, 1)
     late = fired(0, due_ms=DUE_MS + 5, at_ms=DUE_MS + 5)
     found = evidence_of(tmp_path, published(b"a", b"b"), moved, cancelled(1), late)
-    assert (found.violations, found.events, found.fired) == ([], 2, 1)
+    assert found.violations == []
+    assert found.events == 2
+    assert found.fired == 1
 
 
 def test_log_corruption_is_a_violation(tmp_path: Path) -> None:
@@ -207,7 +212,8 @@ def test_a_second_delivery_before_the_ack_is_allowed(whole: Evidence) -> None:
 def test_only_deliveries_delayed_by_the_outage_are_excluded() -> None:
     ledger = Ledger()
     deliver(ledger, FakeDelivery("before", schedule_ts=1500), 1501)
-    ledger.killed_ms, ledger.serving_ms = 2000, 3000
+    ledger.killed_ms = 2000
+    ledger.serving_ms = 3000
     for due_ms, received_ms in ((1990, 3050), (2500, 3050), (3060, 3061)):
         deliver(ledger, FakeDelivery(f"due at {due_ms}", schedule_ts=due_ms), received_ms)
     assert ledger.back_ms == 3050

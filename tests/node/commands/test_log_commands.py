@@ -92,7 +92,9 @@ def test_verify_and_dump_start_at_the_first_retained_segment(tmp_path: Path, pri
     assert 0 < start.offset < 20
     assert run(["log", "verify", str(tmp_path), "--json"]) == Exit.OK
     (report,) = printed()
-    assert (report["ok"], report["start_lsn"], report["notes"]) == (True, start.lsn, [])
+    assert report["ok"] is True
+    assert report["start_lsn"] == start.lsn
+    assert report["notes"] == []
     assert run(["log", "dump", str(tmp_path), "--json"]) == Exit.OK
     assert [line["offset"] for line in printed()] == list(range(start.offset, 20))
     assert run(["log", "dump", str(tmp_path), "--from-offset", "0"]) == Exit.ERROR
@@ -118,7 +120,8 @@ def test_verify_tolerates_concurrent_segment_deletion(
     monkeypatch.setattr(OsDisk, "open", drop_first)
     assert run(["log", "verify", str(tmp_path), "--json"]) == Exit.OK
     (report,) = printed()
-    assert (report["ok"], report["start_lsn"]) == (True, later.start.lsn)
+    assert report["ok"] is True
+    assert report["start_lsn"] == later.start.lsn
     log.close()
 
 
@@ -154,8 +157,11 @@ def test_dump_prints_each_record(tmp_path: Path, printed: Read) -> None:
     first, second, epoch = printed()
     assert first["kind"] == second["kind"] == "publish"
     assert first["events"][1] == {"offset": 1, "message_id": "id-1", "schedule_ts": 1001}
-    assert (second["offset"], second["events"][0]["offset"]) == (3, 3)
-    assert (epoch["kind"], epoch["node_id"], epoch["ts_ms"]) == ("epoch", "n1", 1002)
+    assert second["offset"] == 3
+    assert second["events"][0]["offset"] == 3
+    assert epoch["kind"] == "epoch"
+    assert epoch["node_id"] == "n1"
+    assert epoch["ts_ms"] == 1002
 
 
 def test_dump_shows_payloads_when_asked(tmp_path: Path, printed: Read) -> None:
@@ -239,7 +245,8 @@ def test_verify_skips_lost_and_found_but_no_other_unreadable_folder(
 @pytest.fixture
 def killed(tmp_path: Path) -> Path:
     """Create a data directory with a log whose three records are only in the journal."""
-    disk, data_dir = OsDisk(), DataDir(str(tmp_path))
+    disk = OsDisk()
+    data_dir = DataDir(str(tmp_path))
     keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
     journal = keeper.create(LogOptions(disk_reserve_bytes=0, disk_floor_bytes=0))
     journal.reserve()
@@ -313,7 +320,8 @@ def test_verify_reports_a_log_that_ends_before_its_watermark(
     killed: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["log", "replay", str(killed)]) == Exit.OK
-    disk, [segment] = OsDisk(), (killed / "partitions/1-0").glob("*.log")
+    disk = OsDisk()
+    [segment] = (killed / "partitions/1-0").glob("*.log")
     used = len(segment.read_bytes().rstrip(b"\0"))
     marks = Watermarks(disk, DataDir(str(killed)).watermarks)
     marks.cell(PartitionId("", 1, 0).log_id, Mark.SYNCED_LSN).set(used - SEGMENT_HEADER_BYTES)

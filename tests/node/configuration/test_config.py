@@ -165,7 +165,8 @@ def test_nothing_given_means_the_defaults() -> None:
 
 
 def test_cluster_components_have_the_same_defaults_as_the_config() -> None:
-    config, options = Config(), ControllerOptions()
+    config = Config()
+    options = ControllerOptions()
     assert options.heartbeat_interval_ms == config.heartbeat_interval_ms
     assert options.lease_ms == config.lease_ms
     assert options.max_clock_skew_ms == config.max_clock_skew_ms
@@ -178,7 +179,8 @@ def test_the_table_of_other_values_covers_every_setting() -> None:
 
 @pytest.mark.parametrize("key", OTHER)
 def test_each_setting_is_a_flag_a_variable_and_a_key(key: str) -> None:
-    one, text = BY_KEY[key], OTHER[key]
+    one = BY_KEY[key]
+    text = OTHER[key]
     rest = COMPANIONS.get(key, [])
     by_flag = load(*flags(one, text), *rest)
     by_variable = load(*rest, environ={one.variable("CHRONOS_"): text})
@@ -191,7 +193,9 @@ def test_a_flag_wins_over_a_variable_and_a_variable_over_the_file() -> None:
     file = 'ack_timeout = "1s"\nbackoff = "1ms"\nmax_attempts = 9'
     environ = {"CHRONOS_ACK_TIMEOUT": "2s", "CHRONOS_BACKOFF": "2ms", "CHRONOS_CONFIG": "node.toml"}
     config = load("--ack-timeout", "3s", environ=environ, node=file)
-    assert (config.ack_timeout_ms, config.backoff_ms, config.max_attempts) == (3000, 2, 9)
+    assert config.ack_timeout_ms == 3000
+    assert config.backoff_ms == 2
+    assert config.max_attempts == 9
 
 
 def test_config_flag_wins_over_its_variable() -> None:
@@ -201,7 +205,8 @@ def test_config_flag_wins_over_its_variable() -> None:
 
 def test_a_table_is_a_prefix() -> None:
     config = load_toml('[ack]\ntimeout = "9s"\n[views.write]\nbuffer = "1MiB"')
-    assert (config.ack_timeout_ms, config.views_write_buffer_bytes) == (9000, 1024 * 1024)
+    assert config.ack_timeout_ms == 9000
+    assert config.views_write_buffer_bytes == 1024 * 1024
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,8 @@ from chronosdb.testing.memory_disk import MemoryDisk
 
 
 async def test_a_full_disk_yields_leadership_with_hysteresis(clock):  # noqa: ARG001
-    disk, said = MemoryDisk(10_000), list[bool]()
+    disk = MemoryDisk(10_000)
+    said = list[bool]()
     disk.mkdir("/d")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(DiskSpaceMonitor(disk, "/d", 4000, said.append).run)
@@ -26,7 +27,8 @@ async def test_a_full_disk_yields_leadership_with_hysteresis(clock):  # noqa: AR
 
 
 async def test_no_disk_counts_as_full_without_a_reserve(clock):  # noqa: ARG001
-    disk, said = MemoryDisk(0), list[bool]()
+    disk = MemoryDisk(0)
+    said = list[bool]()
     disk.mkdir("/d")
     with trio.move_on_after(5):
         await DiskSpaceMonitor(disk, "/d", 0, said.append).run()

@@ -20,7 +20,8 @@ class Model:
         #: By node: the epoch under which each record was written.
         self.logs: dict[str, list[int]] = {node: [] for node in isr}
         self.promised = dict.fromkeys(isr, 0)
-        self.leader, self.epoch = isr[0], 1
+        self.leader = isr[0]
+        self.epoch = 1
         self.committed: list[int] = []
 
     def append(self) -> None:
@@ -49,7 +50,8 @@ class Model:
             positions[node] = ReplicaPosition(log[-1] if log else 0, len(log))
         leader = winner(self.isr, positions, fit)
         if leader is not None:
-            self.leader, self.epoch = leader, self.epoch + 1
+            self.leader = leader
+            self.epoch = self.epoch + 1
             # The EPOCH record.
             self.logs[leader].append(self.epoch)
 

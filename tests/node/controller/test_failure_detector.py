@@ -60,12 +60,14 @@ def test_heartbeats_of_an_earlier_incarnation_are_ignored() -> None:
     detector.record_heartbeat("a", heartbeat(1), 2.0)
     last = detector.last("a")
     assert last is not None
-    assert (last.at_s, last.heartbeat.incarnation) == (1.0, 2)
+    assert last.at_s == 1.0
+    assert last.heartbeat.incarnation == 2
     detector.record_heartbeat("a", heartbeat(2), 2.0)
     detector.record_heartbeat("a", heartbeat(3), 2.5)
     last = detector.last("a")
     assert last is not None
-    assert (last.at_s, last.since_s) == (2.5, 2.5)
+    assert last.at_s == 2.5
+    assert last.since_s == 2.5
 
 
 def test_leases_are_limited_by_the_last_contact_with_a_majority() -> None:
@@ -141,7 +143,8 @@ def test_eligibility_depends_on_state_heartbeats_and_skew() -> None:
     assert [node.node for node in eligibility.lost] == ["f"]
     assert [node.node for node in eligibility.back] == ["c"]
     late = assess_eligibility(view, detector, {"f"}, 11.6)
-    assert (late.electable, late.back) == (frozenset(), ())
+    assert late.electable == frozenset()
+    assert late.back == ()
     assert [node.node for node in late.lost] == ["a", "b", "e", "f"]
 
 

@@ -60,7 +60,8 @@ async def test_proposals_are_batched(autojump_clock: MockClock) -> None:
 
 async def test_a_stale_proposal_does_not_fail_its_batch(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
-        replicas, version = topic.replicas[0], topic.versions[0]
+        replicas = topic.replicas[0]
+        version = topic.versions[0]
         taken = PartitionChange("t", 0, version, replicas[1], replicas, replicas)
         outcomes: dict[int, TopicInfo | None] = {}
 
@@ -93,7 +94,8 @@ async def test_an_invalid_proposal_does_not_fail_its_batch(autojump_clock: MockC
         async with trio.open_nursery() as nursery:
             nursery.start_soon(propose, 0, ("nobody",))
             nursery.start_soon(propose, 1, topic.isrs[1][:1])
-        bad, good = outcomes[0], outcomes[1]
+        bad = outcomes[0]
+        good = outcomes[1]
         assert bad is not None
         assert bad.versions[0] == topic.versions[0]
         assert good is not None

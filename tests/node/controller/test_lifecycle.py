@@ -59,7 +59,8 @@ class Calls:
         self._waiting = {}
 
     def call(self, peer, method, body, on_response):
-        assert (peer, method) == ("b", "heartbeat")
+        assert peer == "b"
+        assert method == "heartbeat"
         self.beats.append(decode(body, Heartbeat))
         self._waiting[number := len(self.beats)] = on_response
         trio.lowlevel.spawn_system_task(self._respond, number)
@@ -93,7 +94,8 @@ async def test_a_lease_runs_from_when_the_heartbeat_was_sent(
     nursery: trio.Nursery,
 ) -> None:
     calls = Calls()
-    calls.delay_s, calls.answers_left = 0.2, 1
+    calls.delay_s = 0.2
+    calls.answers_left = 1
     heartbeats = _heartbeats(calls)
     nursery.start_soon(heartbeats.run, 1)
     began_s = trio.current_time()
@@ -109,7 +111,8 @@ async def test_a_reading_takes_the_round_trip_into_account(
     nursery: trio.Nursery,
 ) -> None:
     calls = Calls()
-    calls.delay_s, calls.ahead_ms = 0.1, 700
+    calls.delay_s = 0.1
+    calls.ahead_ms = 700
     nursery.start_soon(_heartbeats(calls).run, 1)
     await trio.sleep(1)
     reading = calls.beats[-1].reading
@@ -135,7 +138,8 @@ async def test_election_requests_are_capped_and_end_with_their_epoch(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    calls, machine = Calls(), Machine()
+    calls = Calls()
+    machine = Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     machine.do(CreateTopic("t", REFUSED_MAX + 9))
     heartbeats = _heartbeats(calls, machine)
@@ -172,7 +176,8 @@ async def test_a_new_lease_waits_for_current_metadata_but_a_renewal_does_not(
     autojump_clock: MockClock,  # noqa: ARG001 - lets the time pass
     nursery: trio.Nursery,
 ) -> None:
-    calls, machine = Calls(), Machine()
+    calls = Calls()
+    machine = Machine()
     machine.do(RegisterNode("a", "h:1", 1))
     calls.applied_index = machine.state.view.version + 1
     heartbeats = _heartbeats(calls, machine)

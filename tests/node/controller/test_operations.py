@@ -80,11 +80,18 @@ async def test_every_node_describes_the_same_cluster(nodes) -> None:
         found = (await state(node)).cluster
         assert found.answered_by == node.name
         assert found.leader == raft_leader.name
-        assert (found.partitions, found.leaderless, found.behind, found.moving) == (4, 0, 0, 0)
+        assert found.partitions == 4
+        assert found.leaderless == 0
+        assert found.behind == 0
+        assert found.moving == 0
         assert [one.name for one in found.nodes] == NAMES
         for one in found.nodes:
-            assert (one.state, one.votes, one.reached, one.copies) == ("alive", True, True, 4)
-            assert (one.address, one.peer_address) == (f"{one.name}:9000", f"{one.name}:9001")
+            assert one.state == "alive"
+            assert one.votes is True
+            assert one.reached is True
+            assert one.copies == 4
+            assert one.address == f"{one.name}:9000"
+            assert one.peer_address == f"{one.name}:9001"
             assert one.led == info.leaders.count(one.name)
             assert one.silent_ms is not None
             assert one.silent_ms < 1000
@@ -116,7 +123,8 @@ async def test_status_shows_a_dead_node_as_fenced(nodes) -> None:
     found = (await state(nodes.any)).cluster
     assert [node.reached for node in found.nodes] == [True, True, False]
     assert found.nodes[2].led == 0
-    assert (found.leaderless, found.behind) == (0, 3)
+    assert found.leaderless == 0
+    assert found.behind == 3
 
 
 @pytest.mark.slow
@@ -128,7 +136,9 @@ async def test_an_added_node_serves_requests_and_receives_replicas(clock: MockCl
         await node.start()
         found = await until_healthy(db, 4)
         one = next(one for one in found.nodes if one.name == "n4")
-        assert (one.address, one.rack, one.votes) == ("n4:9000", "r2", False)
+        assert one.address == "n4:9000"
+        assert one.rack == "r2"
+        assert one.votes is False
         client = await node.connect()
         assert (await client.call(m.DescribeTopic, "t")).topic.partitions == 3
         await db.create_topic("wide", 16)
@@ -296,8 +306,13 @@ async def test_a_standalone_node_describes_itself_and_refuses_rebalancing(clock:
     async with topic_broker(clock, partitions=2) as (_, client):
         found = (await client.call(m.DescribeCluster, "t")).cluster
         [node] = found.nodes
-        assert (found.leader, node.votes, node.led, node.copies) == (node.name, True, 2, 2)
-        assert (found.partitions, found.leaderless, found.behind) == (2, 0, 0)
+        assert found.leader == node.name
+        assert node.votes is True
+        assert node.led == 2
+        assert node.copies == 2
+        assert found.partitions == 2
+        assert found.leaderless == 0
+        assert found.behind == 0
         with pytest.raises(InvalidArgument, match="the node is standalone"):
             await client.call(m.Rebalance, False)
 
@@ -339,5 +354,8 @@ async def test_metrics_report_replicas_and_leaderships(nodes) -> None:
         assert values["copies_in_sync"] == values["copies_wanted"] == 3 * led
         assert values["metadata_leads"] == (node is raft_leader)
         assert values["leaderships"] == led
-        assert (values["peers"], values["peers_up"], values["lease_held"]) == (2, 2, 1)
-        assert (values["partitions_behind"], values["partitions_leaderless"]) == (0, 0)
+        assert values["peers"] == 2
+        assert values["peers_up"] == 2
+        assert values["lease_held"] == 1
+        assert values["partitions_behind"] == 0
+        assert values["partitions_leaderless"] == 0

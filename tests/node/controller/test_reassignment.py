@@ -71,10 +71,8 @@ async def test_an_address_change_keeps_the_rack(autojump_clock: MockClock) -> No
     async with nodes(autojump_clock, "a") as cluster:
         await cluster.operations.add_node("b", "b:1", "r1")
         await cluster.operations.add_node("b", "moved:1")
-        assert (cluster.view.nodes["b"].peer_address, cluster.view.nodes["b"].rack) == (
-            "moved:1",
-            "r1",
-        )
+        assert cluster.view.nodes["b"].peer_address == "moved:1"
+        assert cluster.view.nodes["b"].rack == "r1"
         await cluster.operations.add_node("b", "moved:1", "r2")
         assert cluster.view.nodes["b"].rack == "r2"
 
@@ -199,7 +197,8 @@ async def test_forced_removal_waits_for_the_only_other_replica(autojump_clock: M
         assert await cluster.operations.remove_node(first, force=True) == 0
         del cluster.nodes[first]
         await trio.sleep(5)
-        assert (cluster.now().leaders[0], cluster.now().replicas[0]) == (NO_LEADER, (second,))
+        assert cluster.now().leaders[0] == NO_LEADER
+        assert cluster.now().replicas[0] == (second,)
         await cluster.start()
         await cluster.until(lambda: cluster.now().leaders[0] == second)
         await cluster.until(lambda: len(cluster.now().isrs[0]) == 2, 30)
@@ -390,5 +389,6 @@ async def test_an_unclean_election_needs_an_operator(cluster) -> None:
     assert cluster.now().leaders[0] == NO_LEADER
     await cluster.operations.elect_unclean("t", 0, second)
     now = cluster.now()
-    assert (now.leaders[0], now.isrs[0]) == (second, (second,))
+    assert now.leaders[0] == second
+    assert now.isrs[0] == (second,)
     assert now.epochs[0] == 4

@@ -75,7 +75,8 @@ class Cluster(Machine):
 
     def controller(self) -> bool:
         """Run one controller round, and return whether it had work."""
-        view, eligibility = self.state.view, self.eligibility
+        view = self.state.view
+        eligibility = self.eligibility
         moves = reassignment_plan.needed_moves(view)
         steps = next_steps(view, eligibility, IN_FLIGHT)
         leaderships = {
@@ -96,7 +97,8 @@ class Cluster(Machine):
         """Let each leader make one ISR change, and return whether any was needed."""
         did = False
         for p, leader in enumerate(self.topic.leaders):
-            replicas, isr = self.topic.replicas[p], self.topic.isrs[p]
+            replicas = self.topic.replicas[p]
+            isr = self.topic.isrs[p]
             leaving = self.topic.leaving(p)
             goes = [n for n in isr if n in leaving][:1]
             comes = [n for n in replicas if n in self.eligibility.electable - {*isr, *leaving}][:1]
@@ -156,7 +158,8 @@ def test_draining_never_reduces_redundancy(
     names: list[str], partitions: int, replication: int, rng: Random
 ) -> None:
     c = Cluster(names, partitions, replication)
-    before, node = c.topic, names[0]
+    before = c.topic
+    node = names[0]
     stuck = reassignment_plan.immovable(c.state.view, node)
     c.mark(node, NodeState.DRAINING)
     c.play(rng)
@@ -253,10 +256,12 @@ def test_the_default_replication_adds_replicas_but_never_removes_them() -> None:
         c.join(node)
     c.done(PutClusterSettings({"replication": 3}))
     (one, two) = reassignment_plan.needed_moves(c.state.view)
-    assert (one.topic, two.topic) == ("u", "u")
+    assert one.topic == "u"
+    assert two.topic == "u"
     assert len(one.target) == len(two.target) == 3
     for move in (one, two):
-        topic, p = c.state.view.topics["u"], move.partition
+        topic = c.state.view.topics["u"]
+        p = move.partition
         change = replace(taken_as_is(topic, p), replicas=move.target, isr=move.target)
         c.done(AlterPartitions((change,)))
     c.done(PutClusterSettings({"replication": 1}))
@@ -309,7 +314,8 @@ def test_leadership_returns_to_the_most_preferred_settled_in_sync_replica() -> N
     assert leaders_to_return(c.state.view, c.eligibility, everyone) == []
     c.done(AlterPartitions((replace(taken_as_is(c.topic, 0), leader=third),)))
     (leadership,) = leaders_to_return(c.state.view, c.eligibility, everyone)
-    assert (leadership.leader, leadership.wanted) == (third, first)
+    assert leadership.leader == third
+    assert leadership.wanted == first
     (leadership,) = leaders_to_return(c.state.view, c.eligibility, {second, third})
     assert leadership.wanted == second
     assert leaders_to_return(c.state.view, c.eligibility, {third}) == []
@@ -333,12 +339,10 @@ def test_evacuation_is_unclean_only_without_another_in_sync_replica(in_sync: boo
     else:
         assert moves == []
         (loss,) = losses
-        assert (loss.leader, loss.replicas, loss.isr, loss.unclean) == (
-            other,
-            (other,),
-            (other,),
-            True,
-        )
+        assert loss.leader == other
+        assert loss.replicas == (other,)
+        assert loss.isr == (other,)
+        assert loss.unclean is True
         c.done(AlterPartitions((loss,)))
         assert c.topic.epochs[0] == 3
 
@@ -357,7 +361,9 @@ def test_evacuation_prefers_an_offline_replica_to_a_new_one(state: NodeState) ->
     c.mark(lost, NodeState.DRAINING)
     moves, (loss,) = reassignment_plan.evacuated(c.state.view, lost)
     assert moves == []
-    assert (loss.leader, loss.replicas, loss.isr) == (away, (away, comes), (away,))
+    assert loss.leader == away
+    assert loss.replicas == (away, comes)
+    assert loss.isr == (away,)
 
 
 def test_moves_with_an_offline_source_do_not_block_others() -> None:

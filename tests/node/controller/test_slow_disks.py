@@ -46,7 +46,8 @@ def test_a_disk_recovers_only_by_measurements_well_below_the_limit():
 
 
 def test_the_delay_grows_to_a_limit_and_failures_are_forgotten():
-    history, delays_s = FailureHistory(5), []
+    history = FailureHistory(5)
+    delays_s = []
     for _ in range(7):
         history.add("a", 0)
         delays_s.append(history.delays_s("abc", 0).get("a"))

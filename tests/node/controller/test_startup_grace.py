@@ -32,7 +32,8 @@ def _awaited(
 
     `arrived_s` gives the start of regular heartbeats, and `silent` the time of a single one.
     """
-    machine, detector = Machine(), FailureDetector(_FENCE_S, 0.0)
+    machine = Machine()
+    detector = FailureDetector(_FENCE_S, 0.0)
     for node in "abc":
         machine.do(RegisterIncarnation(node, f"{node}:9000", 1))
     for node, at_s in arrived_s.items():

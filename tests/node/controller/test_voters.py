@@ -54,7 +54,8 @@ async def test_a_non_voter_rejoins_after_all_its_peers_were_replaced(clock: Mock
 
 @pytest.mark.soak
 async def test_an_initial_voter_rejoins_after_all_its_peers_were_replaced(clock: MockClock) -> None:
-    first, new = ("n1", "n2", "n3", "n4", "n5"), ("n6", "n7", "n8", "n9")
+    first = ("n1", "n2", "n3", "n4", "n5")
+    new = ("n6", "n7", "n8", "n9")
     async with cluster(clock, *first) as nodes, nodes.library() as db:
         await until_healthy(db, 5)
         await nodes["n1"].stop()

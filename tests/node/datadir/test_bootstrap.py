@@ -61,8 +61,10 @@ def test_the_first_start_records_the_other_voters() -> None:
     host = Host()
     identity, bootstrap_record = host.start(**founder("n2", cluster_name="blue"))
     assert bootstrap_record is not None
-    assert (identity.cluster_id, identity.node_id) == ("blue", "n2")
-    assert (bootstrap_record.node_id, bootstrap_record.joins) == ("n2", False)
+    assert identity.cluster_id == "blue"
+    assert identity.node_id == "n2"
+    assert bootstrap_record.node_id == "n2"
+    assert bootstrap_record.joins is False
     assert bootstrap_record.peers == {"n1": "h1:9001", "n3": "h3:9001"}
 
 
@@ -125,7 +127,8 @@ def test_a_standalone_node_keeps_its_cluster_id_as_a_cluster() -> None:
     identity, bootstrap_record = host.start(node_id="n1", initial_cluster=THREE[:1])
     assert identity == before
     assert bootstrap_record is not None
-    assert (bootstrap_record.cluster_id, bootstrap_record.peers) == (before.cluster_id, {})
+    assert bootstrap_record.cluster_id == before.cluster_id
+    assert bootstrap_record.peers == {}
 
 
 def test_a_first_start_interrupted_before_the_identity_file_is_completed() -> None:
@@ -138,7 +141,8 @@ def test_a_first_start_interrupted_before_the_identity_file_is_completed() -> No
 
 
 def test_an_identity_file_from_another_cluster_is_rejected() -> None:
-    one, other = Host(1), Host(2)
+    one = Host(1)
+    other = Host(2)
     one.start(**founder(cluster_name="blue"))
     other.start(**founder(cluster_name="red"))
     one.disk.write_file_atomic(DATA.identity, other.disk.read_file(DATA.identity))

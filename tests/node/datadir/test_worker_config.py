@@ -21,12 +21,17 @@ def load(*flags: str) -> Config:
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_worker_settings_round_trip_through_flags(number: int) -> None:
     config = load(
-        *("--workers", "3", "--data-dir", "/srv/my db", "--log-format", "json"),
-        *("--ack-timeout", "7s", "--listen", "[::1]:9000", "--http", "off"),
+        *("--workers", "3"),
+        *("--data-dir", "/srv/my db"),
+        *("--log-format", "json"),
+        *("--ack-timeout", "7s"),
+        *("--listen", "[::1]:9000"),
+        *("--http", "off"),
     )
     worker = config_of(config, number, cluster_id="blue")
     assert load(*arguments(worker)) == worker
-    assert (worker.ack_timeout_ms, worker.log_format) == (7_000, "json")
+    assert worker.ack_timeout_ms == 7_000
+    assert worker.log_format == "json"
 
 
 @pytest.mark.parametrize("one", [s for s in SETTINGS if s.default is True], ids=lambda s: s.key)
@@ -45,7 +50,9 @@ def test_workers_share_nothing_but_the_secret() -> None:
 
 def test_only_worker_1_votes_and_partitions_have_one_replica() -> None:
     first, second = (config_of(THREE, n, cluster_id="blue") for n in (1, 2))
-    assert (first.voters, first.replication, second.replication) == (1, 1, 1)
+    assert first.voters == 1
+    assert first.replication == 1
+    assert second.replication == 1
     assert first.initial_cluster
     assert second.join == first.initial_cluster
 

@@ -39,7 +39,8 @@ def test_the_identity_is_created_once_and_tracks_the_worker_count(config: Config
     identity = load_or_create_workers(ENV, config)
     write_worker_count(ENV.disk, config.data_dir, identity, 5)
     again = load_or_create_workers(ENV, replace(config, workers=5))
-    assert (again.cluster_id, again.workers) == (identity.cluster_id, 5)
+    assert again.cluster_id == identity.cluster_id
+    assert again.workers == 5
 
 
 def test_only_worker_directories_count_as_workers(config: Config) -> None:

@@ -51,7 +51,8 @@ async def test_stalled_consumers_get_small_frames_and_stay_connected(clock):
 async def test_stalled_consumers_are_dropped_when_another_needs_their_memory(clock):
     async with topic_broker(clock, **SMALL) as (node, healthy):
         await fill(healthy, 3, 2 * MIB)
-        output, stalled = node.node.service.output, [await node.connect() for _ in range(14)]
+        output = node.node.service.output
+        stalled = [await node.connect() for _ in range(14)]
         for n, client in enumerate(stalled):
             await client.subscribe(f"g{n}")
         assert await peak_mib(output) < 19
@@ -141,7 +142,8 @@ async def test_unfinished_requests_delay_only_large_ones_until_they_are_dropped(
 async def test_subscriptions_are_limited_until_some_end(clock, monkeypatch, scope, limits):
     monkeypatch.setattr(tally, scope, limits)
     async with topic_broker(clock, partitions=3) as (_, client):
-        first, _ = await client.subscribe(), await client.subscribe()
+        first = await client.subscribe()
+        _ = await client.subscribe()
         with pytest.raises(Overloaded, match="2 subscriptions to 6 partitions"):
             await client.subscribe()
         await client.unsubscribe(first)

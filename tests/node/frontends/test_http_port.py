@@ -61,7 +61,8 @@ async def test_a_long_http2_connection_gets_every_response():
         headers = {":method": "GET", ":scheme": "http", ":authority": "a", ":path": "/health"}
         async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
             for _ in range(1010):
-                number, events = client.get_next_available_stream_id(), []
+                number = client.get_next_available_stream_id()
+                events = []
                 client.send_headers(number, headers.items(), end_stream=True)
                 while not any(isinstance(event, h2.events.StreamEnded) for event in events):
                     await stream.send_all(client.data_to_send())

@@ -31,7 +31,8 @@ async def test_a_flushed_frame_is_written_without_the_pump() -> None:
 
 async def test_a_flushed_frame_takes_queued_ones_with_it() -> None:
     stream, _ = stream_pair()
-    writes, outbox = overheard(stream), Outbox(stream, Budget(), ignore, ignore)
+    writes = overheard(stream)
+    outbox = Outbox(stream, Budget(), ignore, ignore)
     outbox.hold(b"one")
     outbox.hold(b"two")
     outbox.flush()
@@ -41,7 +42,8 @@ async def test_a_flushed_frame_takes_queued_ones_with_it() -> None:
 async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> None:
     del clock
     stream, _ = stream_pair()
-    writes, outbox = overheard(stream), Outbox(stream, Budget(), ignore, ignore)
+    writes = overheard(stream)
+    outbox = Outbox(stream, Budget(), ignore, ignore)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outbox.pump, lambda: None)
         await wait_all_tasks_blocked()

@@ -150,7 +150,8 @@ async def test_a_full_queue_rejects_publishes_but_accepts_acks(
 
 async def test_connections_over_the_limit_are_rejected_with_a_reason(clock: MockClock) -> None:
     async with broker(clock, max_connections=2) as node:
-        first, second = await node.connect(), await node.connect()
+        first = await node.connect()
+        second = await node.connect()
         third = node.client()
         await third.dial()
         assert "2 connections" in await third.closed()

@@ -93,7 +93,8 @@ async def test_a_crash_is_not_blamed_on_another_topic(autojump_clock):
         await db.publish("u", b"", message_id="poison")
         for _ in range(4):
             await crashes(node, {"poison"}, topics=("t", "u"))
-        assert (await outcome(db), await outcome(db, "u")) == ((0, []), (0, ["poison"]))
+        assert await outcome(db) == (0, [])
+        assert await outcome(db, "u") == (0, ["poison"])
 
 
 async def test_failures_by_crash_survive_a_node_restart(autojump_clock):

@@ -73,14 +73,18 @@ async def test_the_list_sums_leased_and_retrying_events_over_the_nodes(clock: Mo
             for one in held[:4]:
                 await one.nack("1h")
             [group] = await db.groups("t")
-            assert (group.lag, group.leased, group.retrying) == (6, 2, 4)
+            assert group.lag == 6
+            assert group.leased == 2
+            assert group.retrying == 4
 
 
 def test_counts_are_unknown_while_an_earlier_release_leads_a_partition() -> None:
     earlier = f.decode_response("n1", f.encode([202, [0], [["g", [], 3]]]))
     current = f.GroupParts([1], [f.GroupPart("g", [], 4, 1, 2)])
     [group] = merge.summaries([GroupInfo("t", "g", "shared", {}, 0)], 2, [earlier, current])
-    assert (group.lag, group.leased, group.retrying) == (7, None, None)
+    assert group.lag == 7
+    assert group.leased is None
+    assert group.retrying is None
 
 
 async def test_every_node_describes_the_whole_group(nodes) -> None:
@@ -96,10 +100,14 @@ async def test_every_node_describes_the_whole_group(nodes) -> None:
         assert [(one.member, one.leased) for one in found.members] == [("b", 3), ("c", 3)]
         assert [one.credits for one in found.members] == [27, 27]
         assert sorted(p for one in found.members for p in one.partitions) == [*range(PARTITIONS)]
-        assert (found.mode, found.unknown) == ("ordered", [])
+        assert found.mode == "ordered"
+        assert found.unknown == []
         assert found.generation == nodes[node].view.groups["t", "g"].generation
         [row] = (await call(nodes, node, m.ListGroups, "t")).groups
-        assert (row.name, row.members, row.lag, row.unknown) == ("g", 2, PARTITIONS, 0)
+        assert row.name == "g"
+        assert row.members == 2
+        assert row.lag == PARTITIONS
+        assert row.unknown == 0
 
 
 async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(nodes) -> None:
@@ -118,7 +126,8 @@ async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(nodes) -
         p for p in range(PARTITIONS) if p not in unknown
     ]
     [row] = (await reply_to(client, 101, m.GroupsReply)).groups
-    assert (row.lag, row.unknown) == (PARTITIONS - len(unknown), len(unknown))
+    assert row.lag == PARTITIONS - len(unknown)
+    assert row.unknown == len(unknown)
     nodes.hosts.heal()
 
 
@@ -135,7 +144,8 @@ async def test_a_reset_reaches_every_partition_from_any_node(nodes) -> None:
 
 async def test_members_on_any_node_block_reset_and_deletion(nodes) -> None:
     info = await nodes.topic(partitions=PARTITIONS)
-    where, coordinator = info.leaders[0], next(n for n in nodes.nodes if n != info.leaders[0])
+    where = info.leaders[0]
+    coordinator = next(n for n in nodes.nodes if n != info.leaders[0])
     member = await attached(nodes, "a", mode="shared", at=[where])
     for kind, fields in (
         (m.ResetGroup, ("t", "g", "latest", False, False)),

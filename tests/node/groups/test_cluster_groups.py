@@ -86,7 +86,8 @@ async def test_members_with_names_too_long_for_one_command_share_all_partitions(
 @pytest.mark.slow
 async def test_deliveries_of_a_lost_member_go_to_the_others(nodes) -> None:
     await nodes.topic(partitions=PARTITIONS)
-    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    a = await attached(nodes, "a")
+    b = await attached(nodes, "b")
     await assigned(nodes, "a", "b")
     await publish_everywhere(nodes, "one")
     held = await b.drain(500)
@@ -102,7 +103,8 @@ async def test_deliveries_of_a_lost_member_go_to_the_others(nodes) -> None:
 async def test_a_member_that_leaves_one_node_is_waited_for_there(nodes) -> None:
     """No other member receives its partitions during the grace period."""
     info = await nodes.topic(partitions=PARTITIONS)
-    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    a = await attached(nodes, "a")
+    b = await attached(nodes, "b")
     await assigned(nodes, "a", "b")
     before = await settle(nodes)
     node = next(leader for leader, owner in zip(info.leaders, before, strict=True) if owner == "b")

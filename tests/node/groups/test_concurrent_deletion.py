@@ -81,7 +81,8 @@ async def test_a_delayed_deletion_spares_the_recreated_topic(nodes) -> None:
     raft_leader = await nodes.raft_leader()
     coordinator, isolated = (node for node in nodes.running if node is not raft_leader)
     nodes.hosts.isolate(isolated.name, [coordinator.name, raft_leader.name])
-    first, again = await coordinator.connect(), await coordinator.connect()
+    first = await coordinator.connect()
+    again = await coordinator.connect()
     late = first.number()
     await first.post(m.DeleteTopic(late, "t"))
     while isolated.name in coordinator.mode.fanout.nodes():  # noqa: ASYNC110 - no event to wait for

@@ -63,14 +63,16 @@ async def test_a_pause_survives_a_crash_and_a_reset_and_uses_no_attempts(clock):
             await db.reset_group("t", "g", to="earliest", force=True)
             assert await later.drain(40_000) == []
             assert (await db.group("t", "g")).controls == paused
-            assert (paused.paused, paused.pause_reason) == (True, "incident")
+            assert paused.paused is True
+            assert paused.pause_reason == "incident"
             assert await db.resume_group("t", "g") == GroupControls()
         assert [(d.message_id, d.attempt) for d in await later.drain(10)] == [("a", 1)]
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
 async def test_a_pause_takes_back_buffered_events_and_lets_running_ones_finish(clock, mode):
-    worker, started = Worker(), []
+    worker = Worker()
+    started = []
 
     @worker.handler("t", group="g", mode=mode)
     async def handle(one):
@@ -83,7 +85,9 @@ async def test_a_pause_takes_back_buffered_events_and_lets_running_ones_finish(c
         await db.pause_group("t", "g")
         await trio.sleep(60)
         [row] = (await db.group("t", "g")).partitions
-        assert (len(started), row.leased, row.lag) == (2, 0, 18)
+        assert len(started) == 2
+        assert row.leased == 0
+        assert row.lag == 18
         await db.resume_group("t", "g")
         await trio.sleep(20)
     assert started == [(offset, 1) for offset in range(20)]
@@ -91,7 +95,8 @@ async def test_a_pause_takes_back_buffered_events_and_lets_running_ones_finish(c
 
 async def test_a_paused_group_gives_a_pull_nothing_until_it_is_resumed(clock):
     async with topic_broker(clock) as (node, client), trio.open_nursery() as nursery:
-        api, path = Api(node), "/topics/t/groups/g"
+        api = Api(node)
+        path = "/topics/t/groups/g"
         await client.publish(event("a"))
         await api.put(path)
         assert (await api.post(f"{path}/pause", reason="<b>"))["pause_reason"] == "<b>"

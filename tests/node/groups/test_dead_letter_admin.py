@@ -57,10 +57,17 @@ async def test_a_letter_shows_the_event_as_it_was_published_and_why_it_failed(
         headers = {"colour": "red", "reason": "mine", "original.x": 1}
         await fail(client, event("a", 5, b"payload", key=b"k", meta=headers), reason="no account")
         [letter] = await letters(db)
-        assert (letter.message_id, letter.payload, letter.key) == ("a", b"payload", b"k")
-        assert (letter.topic, letter.partition, letter.offset) == ("t", 0, 0)
-        assert (letter.group, letter.reason, letter.attempts) == ("g", "no account", 1)
-        assert (letter.meta, letter.schedule_ts) == (headers, 5)
+        assert letter.message_id == "a"
+        assert letter.payload == b"payload"
+        assert letter.key == b"k"
+        assert letter.topic == "t"
+        assert letter.partition == 0
+        assert letter.offset == 0
+        assert letter.group == "g"
+        assert letter.reason == "no account"
+        assert letter.attempts == 1
+        assert letter.meta == headers
+        assert letter.schedule_ts == 5
         assert START_MS <= letter.failed_ts <= node.now_ms
         assert await db.dlq.inspect("t", "a") == letter
         assert await db.dlq.inspect("t", letter.id) == letter
@@ -150,7 +157,9 @@ async def test_a_letter_nacked_in_the_dead_letter_topic_is_not_duplicated(
         await client.next_event()
         await client.unsubscribe(number)
         [letter] = await letters(db)
-        assert (letter.group, letter.reason, letter.meta) == ("g", "bad", {"reason": "mine"})
+        assert letter.group == "g"
+        assert letter.reason == "bad"
+        assert letter.meta == {"reason": "mine"}
         assert await db.dlq.redrive("t") == 1
         assert [d.meta for d in await delivered(client)] == [
             {"reason": "mine"},
@@ -162,7 +171,9 @@ async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(cli
     await client.create_topic("t.dlq")
     await client.publish(event("a", meta={"reason": 7}), topic="t.dlq")
     [letter] = await letters(db)
-    assert (letter.group, letter.reason, letter.meta) == ("", "", {"reason": 7})
+    assert letter.group == ""
+    assert letter.reason == ""
+    assert letter.meta == {"reason": 7}
     assert await db.dlq.redrive("t") == 1
     assert [d.meta for d in await delivered(client)] == [{"reason": 7, "chronos.original_id": "a"}]
 

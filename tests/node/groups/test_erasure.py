@@ -174,7 +174,8 @@ async def test_dead_letters_and_the_text_of_failures_are_erased(autojump_clock):
 async def test_an_event_that_fails_after_its_erasure_leaves_no_dead_letter(autojump_clock):
     async with filled(autojump_clock, {"max_attempts": 1}) as (_, db):
         async with db.consume("t", group="g") as events:
-            first, second = await anext(events), await anext(events)
+            first = await anext(events)
+            second = await anext(events)
             await db.erase("t", key="gone")
             await first.nack()
             await second.ack()
@@ -279,7 +280,8 @@ async def test_a_replica_that_was_away_removes_the_bytes_when_it_returns(autojum
         await db.erase("t", key="gone")
         await trio.sleep(8)
         [waiting] = (await db.erasure_status("t")).replicas
-        assert (waiting.node, waiting.is_open) == (away.name, False)
+        assert waiting.node == away.name
+        assert waiting.is_open is False
         assert not holders(*nodes.running)
         assert holders(away)
         await away.start()
@@ -337,9 +339,12 @@ async def test_erasure_over_http(autojump_clock, start):
         await api.call("POST", "/topics/t/erase", 400)
         for dry_run in (True, False):
             done = await api.call("POST", "/topics/t/erase", key="gone", dry_run=dry_run)
-            assert (done["events"], done["pending"], done["more"]) == (1, 1, False)
+            assert done["events"] == 1
+            assert done["pending"] == 1
+            assert done["more"] is False
         status = await api.call("GET", "/topics/t/erasure")
-        assert (status["done"], status["replicas"][0]["topic"]) == (False, "t")
+        assert status["done"] is False
+        assert status["replicas"][0]["topic"] == "t"
 
 
 @pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.soak) for n in range(3)])
@@ -349,7 +354,9 @@ async def test_erasures_among_crashes(autojump_clock, seed):
 
 async def erase_among_crashes(clock, seed):
     """Publish and erase while nodes lose power; then compare every replica with a model."""
-    rng, live, erased = Random(seed), {}, []
+    rng = Random(seed)
+    live = {}
+    erased = []
     settings = NODE | {"erasure_delay_ms": rng.choice([0, 500, 3000])}
     async with cluster(clock, seed=seed, **settings) as nodes, nodes.library(timeout_s=60) as db:
         await db.create_topic("t", 2)
@@ -367,7 +374,8 @@ async def erase_among_crashes(clock, seed):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(crash)
             for n in range(60):
-                key, payload = f"k{rng.randrange(6)}", b"<%d>" % n + b"x" * rng.randrange(900)
+                key = f"k{rng.randrange(6)}"
+                payload = b"<%d>" % n + b"x" * rng.randrange(900)
                 at = nodes.any.now_ms + rng.choice([0, 700, DAY_MS])
                 await db.publish("t", payload, message_id=f"e{n}", key=key, at=at)
                 live[f"e{n}"] = key, payload
@@ -461,7 +469,9 @@ async def test_before_an_upgrade_is_finalized_only_older_records_are_written(aut
 
 
 async def test_an_erasure_during_the_removal_of_another_is_removed_too(autojump_clock, monkeypatch):
-    init, began, go_on = remover.Remover.__init__, trio.Event(), trio.Event()
+    init = remover.Remover.__init__
+    began = trio.Event()
+    go_on = trio.Event()
 
     def with_slow_checkpoint(*args, save, **kwargs):
         async def wait_and_save():

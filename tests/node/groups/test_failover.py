@@ -79,7 +79,8 @@ async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members
 @pytest.mark.slow
 async def test_a_node_that_returns_leads_and_sends_again(nodes) -> None:
     info = await nodes.topic(partitions=PARTITIONS)
-    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    a = await attached(nodes, "a")
+    b = await attached(nodes, "b")
     await assigned(nodes, "a", "b")
     lost = info.leaders[0]
     await kill_node(nodes, lost, a, b)
@@ -170,13 +171,15 @@ async def test_a_following_replay_ends_with_not_leader_after_a_transfer(nodes) -
     assert [type(one) for one in client.streamed] == [m.Replayed, m.ReplayEnd]
     end = client.streamed[-1]
     assert isinstance(end, m.ReplayEnd)
-    assert (end.code, end.retryable) == ("not_leader", True)
+    assert end.code == "not_leader"
+    assert end.retryable is True
 
 
 @pytest.mark.slow
 async def test_members_follow_a_leadership_transfer_without_redelivery(nodes) -> None:
     info = await nodes.topic(partitions=1)
-    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    a = await attached(nodes, "a")
+    b = await attached(nodes, "b")
     await until(lambda: owners(nodes), 10, every_s=0.05)
     await trio.sleep(2)
     [owner] = owners(nodes)

@@ -55,7 +55,8 @@ async def test_partitions_take_turns_for_a_members_credits(client, db):
 
 
 async def test_a_fair_group_retries_and_can_be_pulled(node, client):
-    api, path = Api(node), "/topics/t/groups/g"
+    api = Api(node)
+    path = "/topics/t/groups/g"
     await publish(client, "a0", "a1", "a2", "b0")
     first = (await api.post(f"{path}/pull", mode="fair", limit=2))["events"]
     assert [one["message_id"] for one in first] == ["a0", "b0"]

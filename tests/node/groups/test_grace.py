@@ -23,7 +23,9 @@ class Line:
     """A client's way to a standalone node, which can be reset and blocked like a proxy."""
 
     def __init__(self, node):
-        self._node, self._streams, self._open = node, [], trio.Event()
+        self._node = node
+        self._streams = []
+        self._open = trio.Event()
         self._open.set()
 
     async def _dial(self, host, port):
@@ -172,7 +174,8 @@ async def test_a_job_outlasts_the_absence_of_a_majority(clock):
 @pytest.mark.parametrize(("is_silent", "outage_s"), [(False, 4), (True, 8)])
 async def test_an_ack_finds_the_leader_that_delivered_its_event(clock, is_silent, outage_s):
     """The worker has missed the change of leader, and its connections return one by one."""
-    streams, unreachable = [], set()
+    streams = []
+    unreachable = set()
 
     async def dial(host, port):
         if host in unreachable:
@@ -311,7 +314,9 @@ async def test_a_reset_connection_keeps_the_job_and_blames_no_event(clock, mode)
         await line.reset()
         await trio.sleep(1)
         following = await start(busy)
-        assert (following.message_id, following.attempt, job.attempt) == ("b", 1, 1)
+        assert following.message_id == "b"
+        assert following.attempt == 1
+        assert job.attempt == 1
         await job.nack(3600)
         assert [one.state for one in (await db.story("t", "a")).groups] == ["retrying"]
 

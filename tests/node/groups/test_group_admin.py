@@ -60,16 +60,26 @@ async def test_a_group_is_described_with_its_lag_leases_and_retries(clock: MockC
         await node.advance(5000)
         found = await described(node)
         [row] = found.partitions
-        assert (row.partition, row.position, row.end) == (0, 0, 4)
-        assert (row.lag, row.leased, row.retrying) == (3, 1, 1)
-        assert (found.lag, found.lag_ms) == (3, 5000)
-        assert (found.mode, found.topic, found.name) == ("shared", "t", "g")
+        assert row.partition == 0
+        assert row.position == 0
+        assert row.end == 4
+        assert row.lag == 3
+        assert row.leased == 1
+        assert row.retrying == 1
+        assert found.lag == 3
+        assert found.lag_ms == 5000
+        assert found.mode == "shared"
+        assert found.topic == "t"
+        assert found.name == "g"
         [member] = found.members
-        assert (member.client, member.partitions) == ("test", [0])
-        assert (member.leased, member.credits) == (1, 0)
+        assert member.client == "test"
+        assert member.partitions == [0]
+        assert member.leased == 1
+        assert member.credits == 0
         await client.unsubscribe(number)
         empty = await described(node)
-        assert (empty.members, empty.generation) == ([], 0)
+        assert empty.members == []
+        assert empty.generation == 0
         assert empty.partitions[0].leased == 0
 
 
@@ -404,7 +414,9 @@ async def test_a_moved_delivery_comes_to_the_new_owner_when_it_times_out(clock: 
         with pytest.raises(LeaseLost, match="moved to another member"):
             await old.extend(held, 3_600_000)
         again = await new.next_event(within_ms=40_000)
-        assert (again.partition, again.position, again.attempt) == (held.partition, 0, 2)
+        assert again.partition == held.partition
+        assert again.position == 0
+        assert again.attempt == 2
         with pytest.raises(LeaseLost):
             await old.nack(held)
 

@@ -26,7 +26,8 @@ def partitions_of(deliveries: list[Delivery]) -> set[int]:
 async def test_an_ordered_group_gives_each_partition_to_one_member(clock: MockClock) -> None:
     """The assignment is even, and a join moves as few partitions as possible."""
     async with topic_broker(clock, partitions=6) as (node, a):
-        b, c = await node.connect(), await node.connect()
+        b = await node.connect()
+        c = await node.connect()
         await a.subscribe(mode="ordered")
         await publish_everywhere(a, "one", 6)
         assert partitions_of(await a.events(6)) == set(range(6))
@@ -217,7 +218,8 @@ async def test_unsubscribing_while_the_partition_opens_leaves_no_stale_member(
 ) -> None:
     """The subscription number can be reused at once."""
     async with broker(clock) as node:
-        hasty, patient = await node.connect(), await node.connect()
+        hasty = await node.connect()
+        patient = await node.connect()
         await hasty.create_topic("t")
         with node.threads.held("open"):
             await hasty.post(m.Subscribe(90, 1, "t", "g", "ordered", "earliest", 10))

@@ -33,7 +33,8 @@ class Run:
             respond(error)
 
     def step(self):
-        group, pick = self.group, self.random.choice
+        group = self.group
+        pick = self.random.choice
         members = [(member.member_id, member.instance_id) for member in group.members()]
         stranger = (pick(["", pick(self.ids[-4:])]), pick([None, None, "", "a", "b"]))
         caller = Caller(*pick([*members, stranger]), group.generation - pick([0, 0, 0, 1]))
@@ -41,7 +42,8 @@ class Run:
             case 0 | 1 | 2:
                 self.ids.append(f"m{len(self.ids)}")
                 protocols = dict.fromkeys(pick(["x", "xy", "yx", "y"]), b"")
-                topics, confirms = frozenset(pick(["t", "tu"])), pick([True, False])
+                topics = frozenset(pick(["t", "tu"]))
+                confirms = pick([True, False])
                 join = Join(
                     caller, "consumer", protocols, topics, 9, pick([3, 20]), confirms_id=confirms
                 )

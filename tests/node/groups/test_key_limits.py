@@ -68,7 +68,8 @@ async def test_a_webhook_keeps_the_rate_of_each_key(clock):
         made = await db.webhooks.create(
             "t", "g", URL, mode="fair", key_rate=0.01, key_concurrency=2
         )
-        assert (made.webhook.key_rate, made.webhook.key_concurrency) == (0.01, 2)
+        assert made.webhook.key_rate == 0.01
+        assert made.webhook.key_concurrency == 2
         await db.publish_many("t", [Event(payload=key, key=key) for key in (b"a", b"a", b"b")])
         await trio.sleep(5)
         assert sorted(call.body for call in net.receiver.calls) == [b"a", b"b"]

@@ -39,7 +39,8 @@ async def test_a_retry_blocks_only_its_key_even_after_a_crash(node, client):
     await later.subscribe(mode="keyed")
     assert ids(await later.drain(100)) == ["b2"]
     [again] = await later.drain(6000)
-    assert (again.message_id, again.attempt) == ("a1", 2)
+    assert again.message_id == "a1"
+    assert again.attempt == 2
     await later.ack(again)
     assert ids(await later.drain(100)) == ["a2"]
 
@@ -88,7 +89,8 @@ async def test_other_keys_pass_the_backlog_of_a_blocked_key(clock, cache):
 
 
 async def test_members_share_a_partition_in_key_order_through_failures_and_a_failover(clock):
-    handled, members = defaultdict(list), set()
+    handled = defaultdict(list)
+    members = set()
 
     async def work(name: str) -> None:
         async with (

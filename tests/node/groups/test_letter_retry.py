@@ -63,7 +63,10 @@ async def test_only_the_failed_group_gets_the_original_event_even_after_a_crash(
         await node.crash()
         await node.start()
         [got, _] = await read(db, "mail")
-        assert (got.message_id, got.payload, got.key, got.attempt) == ("a", b"p", b"k", 1)
+        assert got.message_id == "a"
+        assert got.payload == b"p"
+        assert got.key == b"k"
+        assert got.attempt == 1
         assert got.meta == {"group": "own"}
         assert ids(await read(db, "billing")) == ["b"]
         assert ids(await read(db, "new")) == ["a", "b"]
@@ -81,7 +84,8 @@ async def test_letters_are_selected_by_id_and_group(clock):
         assert await db.dlq.retry("t", ids=[a, *map(str, range(600))]) == 2
         assert await db.dlq.retry("t.dlq", ids=[(await db.dlq.inspect("t", b)).id]) == 1
         assert await db.dlq.retry("t", group="h") == 2
-        assert (ids(await read(db, "g")), ids(await read(db, "h"))) == ([a, b], [a, b, c])
+        assert ids(await read(db, "g")) == [a, b]
+        assert ids(await read(db, "h")) == [a, b, c]
         with pytest.raises(NotFound, match="no group"):
             await db.dlq.retry("t", group="typo")
         with pytest.raises(NotFound, match="no topic"):
@@ -103,7 +107,8 @@ async def test_events_that_fail_again_during_a_paced_retry_are_retried_once(cloc
 
 
 async def test_an_interrupted_retry_delivers_once(clock, monkeypatch):
-    settle, calls = DeadLetters._mark, count()
+    settle = DeadLetters._mark
+    calls = count()
 
     async def fail_once(self, leader, runs, reason):
         if runs and not next(calls):
@@ -135,7 +140,9 @@ async def test_one_request_retries_more_than_a_page_and_a_log_record(clock):
         names = await publish(db, 300, bytes(200))
         await read(db, "g", fail=True)
         done = await client.call(m.RetryDeadLetters, "t", None, None, None, None)
-        assert (done.retried, done.skipped, done.remaining) == (300, 0, [])
+        assert done.retried == 300
+        assert done.skipped == 0
+        assert done.remaining == []
         await node.wait(10_000)  # The copies are then read through the event index.
         assert ids(await read(db, "g")) == ids(await read(db, "new")) == names
 
@@ -228,7 +235,8 @@ async def test_republishing_repeats_a_retry_once_and_only_for_its_group(clock):
         await db.dlq.retry("lost")
         for published in (1, 0):
             report = await Republisher(db, "t", log, fork_lsn).run(lambda _: None)
-            assert (report.published, report.rejected) == (published, 0)
+            assert report.published == published
+            assert report.rejected == 0
         assert [(e.message_id, e.meta) for e in await read(db, "g")] == [("a", {"own": 1})]
         assert await read(db, "other") == await listed(db) == []
 

@@ -113,7 +113,8 @@ async def test_a_slot_is_freed_by_an_ack_a_nack_a_timeout_a_departure_and_a_rese
 
 
 async def test_pulls_obey_the_limits_and_do_not_outwait_their_time(node, client):
-    api, path = Api(node), "/topics/t/groups/g"
+    api = Api(node)
+    path = "/topics/t/groups/g"
     await client.publish(*(event(name) for name in "abc"))
     await api.put(path)
     await api.send("PATCH", path, json={"settings": {"rate": 0.2}})
@@ -135,7 +136,8 @@ async def test_the_concurrency_holds_in_a_cluster_and_all_partitions_get_turns(c
         async with calls.workers(db, concurrency=8):
             await trio.sleep(2)
             assert await calls.during(5) >= 0.8 * 25 * limit
-        assert (calls.peak, len(calls.partitions)) == (limit, 6)
+        assert calls.peak == limit
+        assert len(calls.partitions) == 6
 
 
 async def test_the_rate_holds_in_a_cluster_through_the_loss_of_its_keeper(clock):

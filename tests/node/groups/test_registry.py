@@ -32,7 +32,8 @@ def test_a_member_is_in_its_group_as_long_as_it_is_at_any_node() -> None:
     registry.take("n2", report(2), 0)
     assert registry.members(KEY) == {"a", "b"}
     registry.take("n1", Report(1, 2, []), 0)
-    assert (registry.members(KEY), registry.groups()) == (set(), [])
+    assert registry.members(KEY) == set()
+    assert registry.groups() == []
 
 
 def test_an_unchanged_report_is_repeated_by_number_only() -> None:

@@ -28,7 +28,8 @@ async def test_only_counted_nacks_use_attempts_even_after_a_crash(autojump_clock
 
 @pytest.mark.parametrize("in_transaction", [False, True])
 async def test_a_handler_waits_more_often_than_max_attempts(autojump_clock, in_transaction):
-    worker, attempts = Worker(), []
+    worker = Worker()
+    attempts = []
 
     @worker.handler("t", group="g")
     async def handle(event):

@@ -66,41 +66,55 @@ async def test_a_story_follows_an_event_through_its_dead_letter_to_its_ack(autoj
         assert await db.story("t", "a") is None
         await db.publish("t", b"p", message_id="a", key="k", after=1)
         story = await db.story("t", "a")
-        assert (story.event.state, story.position, story.groups) == ("pending", None, [])
+        assert story.event.state == "pending"
+        assert story.position is None
+        assert story.groups == []
         await trio.sleep(2)
         story = await db.story("t", "a")
-        assert (story.event.state, story.position, story.of("g").state) == ("fired", 0, "waiting")
+        assert story.event.state == "fired"
+        assert story.position == 0
+        assert story.of("g").state == "waiting"
         assert 0 <= story.fired_ts - story.event.schedule_ts < 10
 
         event = await anext(events)
         now = await outcome(db)
-        assert (now.state, now.attempt) == ("running", 1)
+        assert now.state == "running"
+        assert now.attempt == 1
         [member] = (await db.group("t", "g")).members
         assert (now.worker.host, now.worker.pid) == (member.host, member.pid) == ("library-host", 7)
 
         await event.nack(HOUR_S, error=key_error())
         now = await outcome(db)
         [failure] = now.failures
-        assert (now.state, now.attempt, failure.reason) == ("retrying", 2, "KeyError: 'template'")
+        assert now.state == "retrying"
+        assert now.attempt == 2
+        assert failure.reason == "KeyError: 'template'"
         assert abs(now.next_ts - failure.failed_ts - HOUR_S * 1000) < 10
-        assert (failure.error_type, failure.worker.host) == ("KeyError", "library-host")
+        assert failure.error_type == "KeyError"
+        assert failure.worker.host == "library-host"
         assert failure.error_place.endswith(" in render")
 
         assert await db.retry_now("t", "g", ids=["a", "unknown"]) == 1
         await (await events.receive(1)).nack(error=key_error())
         await trio.sleep(3)
-        now, letter = await outcome(db), await db.dlq.inspect("t", "a")
-        assert (now.state, now.letter_id, now.letter_state) == ("dead", letter.id, "listed")
-        assert (letter.traceback, letter.meta) == (failure.traceback, {})
+        now = await outcome(db)
+        letter = await db.dlq.inspect("t", "a")
+        assert now.state == "dead"
+        assert now.letter_id == letter.id
+        assert now.letter_state == "listed"
+        assert letter.traceback == failure.traceback
+        assert letter.meta == {}
 
         await db.dlq.retry("t")
         event = await anext(events)
-        assert (event.meta, await listed(db, "running")) == ({}, ["a"])
+        assert event.meta == {}
+        assert await listed(db, "running") == ["a"]
         await event.nack(HOUR_S)
         assert await db.retry_now("t", "g", ids=["a"]) == 1
         await (await events.receive(1)).ack()
         now = await outcome(db)
-        assert (now.state, [one.attempt for one in now.failures]) == ("acked", [1, 2, 1])
+        assert now.state == "acked"
+        assert [one.attempt for one in now.failures] == [1, 2, 1]
 
 
 @pytest.mark.parametrize("restart", ["stop", "crash", "rebuild"])
@@ -139,7 +153,8 @@ async def test_a_reset_starts_the_story_anew(autojump_clock):
         async with consume(db) as events:
             await (await anext(events)).ack()
         now = await outcome(db)
-        assert (now.state, now.failures) == ("acked", [])
+        assert now.state == "acked"
+        assert now.failures == []
 
 
 async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(node, monkeypatch):
@@ -154,7 +169,8 @@ async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(node, monkeypatc
     async with node.library() as db, consume(db) as events:
         await db.publish("t", b"", message_id="b")
         await (await anext(events)).ack()
-        assert (await states(db), await states(db, "b")) == ({"g": "finished"}, {"g": "acked"})
+        assert await states(db) == {"g": "finished"}
+        assert await states(db, "b") == {"g": "acked"}
 
 
 async def test_the_last_ten_failures_are_kept(autojump_clock):
@@ -238,7 +254,9 @@ async def test_stories_lists_and_retries_over_http(autojump_clock, start):
         await api.post(G + "/nack", 204, receipts=[e["receipt"] for e in pulled[1:]], reason=stack)
         story = await api.get("/topics/t/story", message_id=pulled[1]["message_id"])
         [now] = story["groups"]
-        assert (story["state"], now["state"], now["attempt"]) == ("fired", "retrying", 2)
+        assert story["state"] == "fired"
+        assert now["state"] == "retrying"
+        assert now["attempt"] == 2
         assert now["failures"][0]["traceback"].endswith("    at frame\n    at last")
         assert ids(await api.pages(G + "/events", state="running")) == ids(pulled[:1])
         retrying = await api.pages(G + "/events", state="retrying", limit=2)

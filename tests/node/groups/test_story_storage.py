@@ -50,7 +50,8 @@ async def test_outcomes_last_as_long_as_their_events(clock):
                 await db.delete_group("t", name)
         await days(node, raw, 7)
         outcomes = leader(node).outcomes
-        assert (len(outcomes.withdrawn), list(outcomes._store.scan(b"row:"))) == (0, [])
+        assert len(outcomes.withdrawn) == 0
+        assert list(outcomes._store.scan(b"row:")) == []
 
 
 async def test_a_full_disk_takes_nacks_and_withdrawals_but_no_tracebacks(autojump_clock):
@@ -78,8 +79,11 @@ async def test_nothing_new_is_written_before_the_upgrade_is_finalized(autojump_c
             with pytest.raises(Conflict, match="feature level 2"):
                 await withdraw(db)
             await trio.sleep(3)
-            now, letter = await outcome(db), await db.dlq.inspect("t", "a")
-            assert (now.state, now.failures, letter.traceback) == ("dead", [], "")
+            now = await outcome(db)
+            letter = await db.dlq.inspect("t", "a")
+            assert now.state == "dead"
+            assert now.failures == []
+            assert letter.traceback == ""
 
 
 async def fail_in_groups(db, count):
@@ -90,7 +94,8 @@ async def fail_in_groups(db, count):
 
 
 async def test_a_story_reads_the_marks_of_all_groups_once(clock, monkeypatch):
-    scans, marks = [], Outcomes.marks
+    scans = []
+    marks = Outcomes.marks
     async with topic_broker(clock) as (node, _), node.library() as db:
         await fail_in_groups(db, 5)
         monkeypatch.setattr(Outcomes, "marks", lambda *args: scans.append(args) or marks(*args))

@@ -52,7 +52,8 @@ async def test_only_the_withdrawn_event_is_left_out(autojump_clock, mode, member
             assert (await db.cancel("t", "b")).outcome == "already_fired"
             assert await withdraw(db) == "cancelled"
             assert await drained(db, mode=mode) == "ac"
-        assert (await withdraw(db), await states(db, "b")) == ("cancelled", {"g": "withdrawn"})
+        assert await withdraw(db) == "cancelled"
+        assert await states(db, "b") == {"g": "withdrawn"}
         assert (await db.group("t", "g")).lag == 0
 
 
@@ -80,7 +81,8 @@ async def test_the_outcome_says_whether_any_group_had_started(autojump_clock, st
         assert outcomes == [*["partly_cancelled"] * 2, *["cancelled"] * 2, "not_found"]
         assert await withdraw(db) == "partly_cancelled"
         assert await states(db, "b") == {"g": "retrying", "slow": "withdrawn"}
-        assert (await drained(db, "slow"), await drained(db, "new")) == ("", "ab")
+        assert await drained(db, "slow") == ""
+        assert await drained(db, "new") == "ab"
 
 
 async def test_a_client_that_does_not_answer_keeps_its_events(autojump_clock):

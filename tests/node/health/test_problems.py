@@ -56,7 +56,9 @@ async def test_nodes_fail_one_after_the_other_and_return(nodes):
     await trio.sleep(3)
     assert list(await problems(nodes["n1"]))[:2] == ["no_majority", "no_leader"]
     found = (await state(nodes["n1"])).cluster
-    assert (found.leader, found.leaderless, found.behind) == ("", 3, 3)
+    assert found.leader == ""
+    assert found.leaderless == 3
+    assert found.behind == 3
     await nodes["n2"].start()
     await nodes["n3"].start()
     await trio.sleep(10)
@@ -192,7 +194,8 @@ async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
         await node.start()
         await trio.sleep(3)
         found = await problems(nodes.any)
-        assert (found["corrupt_log"].node, found["no_leader"].topic) == (node.name, "t")
+        assert found["corrupt_log"].node == node.name
+        assert found["no_leader"].topic == "t"
 
 
 async def test_a_node_with_other_time_zone_rules(nodes, monkeypatch):

@@ -84,8 +84,14 @@ def rolled_back(node):
 
 
 DAMAGE = [
-    *(deleted, corrupt, cut, rolled_back),
-    *(last_commit_corrupt, header_corrupt, bad_sector, emptied),
+    deleted,
+    corrupt,
+    cut,
+    rolled_back,
+    last_commit_corrupt,
+    header_corrupt,
+    bad_sector,
+    emptied,
 ]
 
 

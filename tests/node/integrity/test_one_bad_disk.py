@@ -166,7 +166,9 @@ async def test_an_undetectable_rollback_is_quarantined_and_republished(c):
     await start(intact)
     [path] = awaiting(intact)
     report = await republish(c, intact, path)
-    assert (report.published, report.changed, report.rejected) == (2, 2, 1)
+    assert report.published == 2
+    assert report.changed == 2
+    assert report.rejected == 1
     assert (await republish(c, intact, path)).published == 0
     async with c.library() as db:
         pending = {e.message_id: e async for e in db.pending("t")}
@@ -179,11 +181,9 @@ async def test_an_undetectable_rollback_is_quarantined_and_republished(c):
         "moved": 5,
         "old-moved": 5,
     }
-    assert (pending["kept"].payload, pending["kept"].key, pending["kept"].meta) == (
-        b"p",
-        b"k",
-        {"n": 1},
-    )
+    assert pending["kept"].payload == b"p"
+    assert pending["kept"].key == b"k"
+    assert pending["kept"].meta == {"n": 1}
 
 
 async def test_a_commit_that_the_replica_had_not_recorded_is_saved_for_a_week(c):

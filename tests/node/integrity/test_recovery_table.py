@@ -106,7 +106,8 @@ async def l2(scene):
 
 
 async def l3(scene):
-    before, first = await scene.delete_old_segments(), layout.segment_path(LOG, 0)
+    before = await scene.delete_old_segments()
+    first = layout.segment_path(LOG, 0)
     scene.disk.write_file_atomic(first, before.read_file(first))
 
 

@@ -84,7 +84,8 @@ async def test_a_leader_that_is_cut_off_steps_down_and_catches_up(cluster) -> No
 async def test_a_rejection_after_an_unknown_outcome_is_retried(cluster) -> None:
     await cluster.leader()
     metadata = cluster["a"].metadata
-    attempt, heard = metadata._attempt, [OutcomeUnknownError("silence"), RefusedError("busy")]
+    attempt = metadata._attempt
+    heard = [OutcomeUnknownError("silence"), RefusedError("busy")]
 
     async def unlucky(request: Request) -> Outcome:
         outcome = await attempt(request)

@@ -51,7 +51,8 @@ async def mixed(_clock, old, started=NAMES, level=0, **settings):
 
 def test_a_new_command_or_argument_needs_a_level():
     base = [command for command, _ in _OPS.values() if command not in COMMAND_LEVELS]
-    assert (len(base), sum(len(fields(command)) for command in base)) == (23, 51)
+    assert len(base) == 23
+    assert sum(len(fields(command)) for command in base) == 51
 
 
 async def test_a_new_cluster_starts_finalized_and_refuses_an_old_peer(autojump_clock, caplog):

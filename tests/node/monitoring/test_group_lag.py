@@ -18,7 +18,8 @@ async def scrape(autojump_clock):
             await db.publish("t", b"", key=group)
             await trio.sleep(seconds)
         await db.create_group("t", "idle", start="latest")
-        env, partitions = node.node._env, node.node.service._backend.broker
+        env = node.node._env
+        partitions = node.node.service._backend.broker
 
         async def read(is_visible=lambda _topic, _group: True):
             topics = await read_topics(partitions, env.clock.now_ms())

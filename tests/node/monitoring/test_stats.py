@@ -39,15 +39,25 @@ async def test_events_are_counted_from_publish_to_ack(clock: MockClock) -> None:
         with pytest.raises(Conflict):
             await client.publish(event("a", payload=b"other"))
         one = await topic(client)
-        assert (one.partitions, one.published, one.fired, one.pending) == (2, 3, 2, 1)
+        assert one.partitions == 2
+        assert one.published == 3
+        assert one.fired == 2
+        assert one.pending == 1
         await client.subscribe()
-        first, second = await client.next_event(), await client.next_event()
+        first = await client.next_event()
+        second = await client.next_event()
         await client.ack(first)
         one = await topic(client)
-        assert (one.delivered, one.settled, one.leased, one.lag) == (2, 1, 1, 1)
+        assert one.delivered == 2
+        assert one.settled == 1
+        assert one.leased == 1
+        assert one.lag == 1
         await client.ack(second)
         one = await topic(client)
-        assert (one.delivered, one.settled, one.leased, one.lag) == (2, 2, 0, 0)
+        assert one.delivered == 2
+        assert one.settled == 2
+        assert one.leased == 0
+        assert one.lag == 0
 
 
 async def test_lateness_counts_only_first_deliveries(clock: MockClock) -> None:
@@ -90,7 +100,9 @@ async def test_the_next_hour_is_counted_in_half_open_minutes(clock: MockClock) -
         assert len(upcoming) == 60
         shift = node.now_ms - now_ms
         assert shift < MINUTE_MS / 10
-        assert (upcoming[0], upcoming[1], upcoming[59]) == (1, 2, 1)
+        assert upcoming[0] == 1
+        assert upcoming[1] == 2
+        assert upcoming[59] == 1
         assert sum(upcoming) == 4
 
 
@@ -106,9 +118,13 @@ async def test_a_restart_resets_counters_but_not_gauges(node, client) -> None:
     assert after.node_id == before.node_id
     assert after.cluster_id == before.cluster_id
     assert after.started_ms >= before.started_ms + 1000
-    old, new = before.topics[0], after.topics[0]
-    assert (old.published, old.delivered) == (2, 1)
-    assert (new.published, new.delivered, new.leased) == (0, 0, 0)
+    old = before.topics[0]
+    new = after.topics[0]
+    assert old.published == 2
+    assert old.delivered == 1
+    assert new.published == 0
+    assert new.delivered == 0
+    assert new.leased == 0
     assert (new.pending, new.lag) == (old.pending, old.lag) == (1, 1)
     assert sum(new.upcoming) == 1
 

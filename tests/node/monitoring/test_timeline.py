@@ -27,7 +27,9 @@ def assert_shows(timeline, times_ms):
         for bucket in range(axis.size)
     ]
     [topic] = timeline.topics
-    assert (topic.pending, topic.unknown, topic.due) == (len(times_ms), 0, expected)
+    assert topic.pending == len(times_ms)
+    assert topic.unknown == 0
+    assert topic.due == expected
 
 
 @pytest.mark.parametrize("older_release", [False, True])
@@ -65,7 +67,8 @@ def test_counters_leave_nothing_in_the_store_once_their_events_are_gone():
 
 
 def test_snapshots_share_a_large_journal_and_stay_exact_through_a_checkpoint():
-    store, count = MemoryKV(), 20_000
+    store = MemoryKV()
+    count = 20_000
     timers = Timers(store, START_MS, TimerMemory())
     today_ms = START_MS - START_MS % DAY_MS
     axes = [range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]
@@ -84,7 +87,8 @@ def test_snapshots_share_a_large_journal_and_stay_exact_through_a_checkpoint():
 
 def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
     monkeypatch.setattr("chronosdb.node.partition.views.due_counts._RECOUNT_EVENTS", 10_000)
-    store, count = MemoryKV(), 200_000
+    store = MemoryKV()
+    count = 200_000
     timers = Timers(store, START_MS, TimerMemory())
     timers.publish(START_MS + np.arange(count), 0)
     timers.place()
@@ -95,14 +99,16 @@ def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
         timers.load(1)
         assert not timers.counts.load(1)
         timers.recount()
-    reader, today_ms = timers.counts.reader(), START_MS - START_MS % DAY_MS
+    reader = timers.counts.reader()
+    today_ms = START_MS - START_MS % DAY_MS
     [journals] = reader.journals.values()
     assert sum(len(journal.new) for journal in journals) < 8 * 10_000
     assert reader.count([range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]).sum() == count
 
 
 async def test_viewers_share_one_reading(autojump_clock, monkeypatch):
-    reads, count = [], CountReader.count
+    reads = []
+    count = CountReader.count
     monkeypatch.setattr(CountReader, "count", lambda *args: reads.append(1) or count(*args))
     async with topic_broker(autojump_clock) as (node, client):
         for n in range(10):

@@ -17,7 +17,8 @@ pytestmark = pytest.mark.usefixtures("async_fsync")
 @pytest.fixture
 def started(monkeypatch):
     """Record the asynchronous fsyncs."""
-    calls, start = [], InlineThreads.start_sync
+    calls = []
+    start = InlineThreads.start_sync
 
     def recorded(self, file, done):
         calls.append(file)
@@ -69,7 +70,8 @@ async def test_a_commit_that_the_kernel_refuses_to_sync_survives_a_power_cut(
 
 async def test_an_unfinished_fsync_is_reported_and_holds_up_a_trim(node, client, db, monkeypatch):
     await publish_some(client)
-    held, calls = [], []
+    held = []
+    calls = []
     with monkeypatch.context() as patch:
         patch.setattr(InlineThreads, "start_sync", lambda _, *sync: not held.append(sync))
         request = await client.publish_later(event("held"))

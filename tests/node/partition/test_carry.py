@@ -56,7 +56,8 @@ def offsets(*numbers: int) -> np.ndarray[tuple[int], np.dtype[np.int64]]:
 def test_each_live_event_is_carried_once_in_records_of_bounded_size(
     batches, fired, cancelled, load_bytes
 ):
-    drafts, count = [], 0
+    drafts = []
+    count = 0
     for sizes in batches:
         drafts.append(batch(count, sizes))
         count += len(sizes)
@@ -86,7 +87,8 @@ def test_each_live_event_is_carried_once_in_records_of_bounded_size(
             run = carries[lsn].run_with(offset)
             i = run.first + offset - run.offset
             assert run.batch.message_id(i) == b"id %d" % offset
-            assert (run.due_ms[i], len(run.batch.payload(i))) == (1000 + offset, sizes[offset])
+            assert run.due_ms[i] == 1000 + offset
+            assert len(run.batch.payload(i)) == sizes[offset]
 
 
 def test_a_new_due_time_survives_being_carried_twice():
@@ -132,7 +134,8 @@ def test_a_record_is_found_before_and_after_a_checkpoint():
     prefix = Prefix(log, lsns[1], PendingSet())
     list(prefix.loads())
     index.forget(prefix.carries)
-    assert (index.find(3), index.find(10)) == (lsns[1], None)
+    assert index.find(3) == lsns[1]
+    assert index.find(10) is None
 
 
 def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass():
@@ -169,7 +172,8 @@ def test_an_event_is_read_while_the_record_that_held_it_is_deleted():
     log.drop_before(log.segments()[1].start.lsn)
     assert len(log.segments()) == 2
     stored = EventReader(log, index).stored(0)
-    assert (stored.batch.message_id(0), len(log.segments())) == (b"id 0", 1)
+    assert stored.batch.message_id(0) == b"id 0"
+    assert len(log.segments()) == 1
 
 
 def test_an_offset_that_was_not_carried_is_out_of_range():

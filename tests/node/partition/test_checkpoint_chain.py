@@ -15,7 +15,8 @@ def checkpoint_one_event(partition):
 
 @pytest.mark.parametrize("lost", [set(), {0}, {1}, {2}, {0, 1}], ids=str)
 def test_no_id_is_lost_with_a_checkpoint(lost):
-    partition, damaged = BarePartition(), MemoryKV()
+    partition = BarePartition()
+    damaged = MemoryKV()
     for number in range(3):
         before = dict(partition.store.scan())
         checkpoint_one_event(partition)

@@ -91,7 +91,8 @@ async def test_a_long_retry_delay_survives_a_restart(clock):
 
 
 def test_thinned_marks_are_never_early_and_little_late():
-    age, seconds = LogAge(MemoryKV()), 20_000
+    age = LogAge(MemoryKV())
+    seconds = 20_000
     for second in range(seconds + 1):
         age.observe(0, second * 1000, YEARS_MS, Place(second, second))
     [(_, saved)] = age.begin_checkpoint(Cut(0)).puts

@@ -37,7 +37,8 @@ async def test_a_step_back_fires_nothing_twice(node, client):
     await restart(node, client, "crash")
     await client.subscribe()
     got = await client.next_event(within_ms=2 * HOUR_MS)
-    assert (got.message_id, got.arrived_ms) == ("b", START_MS + 2000)
+    assert got.message_id == "b"
+    assert got.arrived_ms == START_MS + 2000
     await client.ack(got)
     assert await client.drain(2 * HOUR_MS) == []
 
@@ -70,7 +71,8 @@ async def test_new_events_fire_by_the_wall_clock_after_a_step_back(node, client)
     node.step_clock(-HOUR_MS)
     await client.publish(event("now"), event("soon", node.now_ms + 1000))
     before, now, soon = await client.events(3)
-    assert (now.message_id, soon.message_id) == ("now", "soon")
+    assert now.message_id == "now"
+    assert soon.message_id == "soon"
     assert soon.arrived_ms == now.arrived_ms + 1000
     assert before.published_ms <= now.published_ms
 
@@ -125,7 +127,8 @@ async def test_a_step_back_during_downtime_does_not_delay_retries(node, client):
     await client.reconnect()
     await client.subscribe()
     again = await client.next_event(within_ms=62_000)
-    assert (again.message_id, again.attempt) == ("a", 2)
+    assert again.message_id == "a"
+    assert again.attempt == 2
 
 
 async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(clock):

@@ -41,7 +41,8 @@ async def delivered(node, client):
 
 
 async def post_background_ack(client, one):
-    runs, request = array("q", (one.position, one.position + 1)), client.number()
+    runs = array("q", (one.position, one.position + 1))
+    request = client.number()
     await client.post(
         m.Ack(request, one.subscription, 0, memoryview(runs.tobytes()), background=True)
     )
@@ -128,7 +129,8 @@ async def test_a_steady_load_never_waits_for_an_allocation(clock):
 
 async def test_a_sender_passes_a_backlog_of_chores(clock):
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
-        loop, order = CommitLoop(node.environment(), DiskCounters()), []
+        loop = CommitLoop(node.environment(), DiskCounters())
+        order = []
         loop.chores.soon(lambda: loop.senders.soon(lambda: order.append("sender")))
         for n in range(200):
             loop.chores.soon(lambda n=n: order.append(n))
@@ -223,7 +225,8 @@ async def test_groups_without_members_are_not_visited(clock, monkeypatch):
 async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock):
     """A shutdown timeout cancels `close`, and the loop lives on for a moment."""
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
-        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), LogLock()
+        log = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16))
+        lock = LogLock()
         log.reserve(1000)
         flushed_at_removal = []
         journal = Journal(
@@ -254,7 +257,8 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
 
 async def test_a_failed_commit_releases_its_logs(clock):
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
-        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), LogLock()
+        log = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16))
+        lock = LogLock()
         log.reserve(1000)
         journal = Journal(
             node.disk, "/journal", LogOptions(), 0, on_synced=lambda _: None, remove=lambda _: None

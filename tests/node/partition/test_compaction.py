@@ -197,7 +197,8 @@ async def test_the_log_stays_within_three_times_its_live_size(node, db):
     for seed in range(1, 9):
         await update(db, 100, keys=100, seed=seed)
         await trio.sleep(PASS_S)
-        log, live = state(node).index.log, 125 * len(latest(await rows(db)))
+        log = state(node).index.log
+        live = 125 * len(latest(await rows(db)))
         assert log.end_lsn - log.start_lsn < 3 * live + 3000
 
 
@@ -221,7 +222,8 @@ async def test_kafka_reads_the_kept_records_and_tells_null_from_empty(autojump_c
         await update(db)
         expected = [row for row in latest(await rows(db)) if row[2] != b"null"]
         await trio.sleep(PASS_S)
-        found, offset = [], 0
+        found = []
+        offset = 0
         while offset <= expected[-1][0]:
             records = records_in((await raw.fetch(offset)).records)
             assert records
@@ -280,7 +282,8 @@ async def until_all_are_witnesses(nodes):
 
 async def compact_among_crashes(clock, seed):
     """Update and erase keys while nodes lose power; each replica must have the last values."""
-    rng, values = Random(seed), {}
+    rng = Random(seed)
+    values = {}
     settings = NODE | {"erasure_delay_ms": rng.choice([0, 3000])}
     async with cluster(clock, seed=seed, **settings) as nodes, nodes.library(timeout_s=60) as db:
         await db.create_topic("t", **COMPACT)
@@ -317,7 +320,8 @@ async def compact_among_crashes(clock, seed):
 
 
 async def test_a_compacted_partition_is_checked_every_ten_seconds(clock, monkeypatch):
-    checks, run = [], LogTrimmer.run
+    checks = []
+    run = LogTrimmer.run
 
     async def counted(self, now_ms, **options):
         checks.append(now_ms)
@@ -352,7 +356,8 @@ async def test_later_passes_do_not_restart_a_tombstones_time(autojump_clock, how
             await trio.sleep(PASS_S)
             seen.append(any(row[2] == b"deleted" for row in await rows(db)))
             await reopen(node, how)
-        assert (seen[:6], seen[-1]) == ([True] * 6, False)
+        assert seen[:6] == [True] * 6
+        assert seen[-1] is False
 
 
 def test_thinning_the_times_of_tombstones_never_makes_one_older():

@@ -32,14 +32,16 @@ async def test_a_repeated_publish_is_answered_with_the_original_offset(client):
 
 
 async def test_duplicates_in_one_batch_are_one_event(client):
-    a, b = event("a", FAR_MS), event("b", FAR_MS)
+    a = event("a", FAR_MS)
+    b = event("b", FAR_MS)
     reply = await client.publish(a, a, b, a)
     assert offsets(reply, 4) == [(0, False), (0, True), (1, False), (0, True)]
     assert offsets(await client.publish(event("c")), 1) == [(2, False)]
 
 
 async def test_duplicates_across_batches_of_one_write_group_are_one_event(node, client):
-    a, b = event("a", FAR_MS), event("b", FAR_MS)
+    a = event("a", FAR_MS)
+    b = event("b", FAR_MS)
     with node.threads.held("_write"):
         await client.publish_later(event("first", FAR_MS))
         await client.drain(1)

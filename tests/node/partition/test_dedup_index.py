@@ -46,7 +46,8 @@ class Model:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
         self.names = [b"%d" % (n // 2) + b"\0" * (n % 2) for n in range(600)]
-        self.store, self.pending = MemoryKV(), PendingSet()
+        self.store = MemoryKV()
+        self.pending = PendingSet()
         self.offsets: dict[bytes, int] = {}
         self.start = self.stop = 0
         self.store.write(
@@ -112,7 +113,8 @@ def test_merges_keep_up_with_new_tables():
 def test_new_ids_are_rarely_looked_up_in_the_store(monkeypatch):
     index, store = filled(6, 10_000)
     assert index.find([b"%d" % n for n in range(0, 60_000, 7)]) == list(range(0, 60_000, 7))
-    reads, get_many = [], store.get_many
+    reads = []
+    get_many = store.get_many
     monkeypatch.setattr(store, "get_many", lambda keys: reads.append(keys) or get_many(keys))
     assert index.find([b"%d new" % n for n in range(10_000)]) is None
     assert 0 < len(reads) < 70

@@ -21,14 +21,16 @@ async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(no
     await client.publish(event("a", due_ms, b"\x00bytes", key=b"k", meta={"m": 1}))
     await client.subscribe()
     got = await client.next_event()
-    assert (got.message_id, got.payload, got.key, got.meta) == (
-        "a",
-        b"\x00bytes",
-        b"k",
-        {"m": 1},
-    )
-    assert (got.offset, got.position, got.attempt) == (0, 0, 1)
-    assert (got.schedule_ts, got.published_ms, got.sent_ms) == (due_ms, published_ms, due_ms)
+    assert got.message_id == "a"
+    assert got.payload == b"\x00bytes"
+    assert got.key == b"k"
+    assert got.meta == {"m": 1}
+    assert got.offset == 0
+    assert got.position == 0
+    assert got.attempt == 1
+    assert got.schedule_ts == due_ms
+    assert got.published_ms == published_ms
+    assert got.sent_ms == due_ms
     await client.ack(got)
     assert await client.drain(120_000) == []
 
@@ -48,7 +50,8 @@ async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(node, cl
 
 async def test_events_fire_in_order_of_due_time_then_offset(client):
     """Check guarantee I6."""
-    later, sooner = START_MS + 2000, START_MS + 1000
+    later = START_MS + 2000
+    sooner = START_MS + 1000
     await client.publish(event("c", later), event("a", sooner))
     await client.publish(event("b", sooner), event("d", later))
     await client.subscribe()
@@ -116,7 +119,9 @@ async def test_get_reports_unknown_pending_and_fired_events(node, client):
     published_ms = node.now_ms
     await client.publish(event("a", START_MS + 60_000))
     pending = await client.get("a")
-    assert (pending.state, pending.offset, pending.published_ms) == ("pending", 0, published_ms)
+    assert pending.state == "pending"
+    assert pending.offset == 0
+    assert pending.published_ms == published_ms
     await node.advance(59_000)
     await client.reconnect()
     assert (await client.get("a")).state == "pending"
@@ -189,7 +194,8 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(clock, payload)
         expected = [f"{batch}-{i}" for i in range(1, 200, 2) for batch in range(3)]
         assert [e.message_id for e in await client.drain(1)] == expected
         [topic] = (await client.call(m.Stats)).node.topics
-        assert (topic.delivered, topic.settled) == (300, 300)
+        assert topic.delivered == 300
+        assert topic.settled == 300
 
 
 async def test_groups_with_a_backlog_take_turns(clock, monkeypatch):

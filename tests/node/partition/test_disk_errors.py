@@ -116,10 +116,12 @@ async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock):
         await fill_up(client)
         for i in range(60):
             got = await client.next_event()
-            assert (got.message_id, got.attempt) == (f"e{i}", 1)
+            assert got.message_id == f"e{i}"
+            assert got.attempt == 1
             await client.nack(got, delay_ms=10)
             again = await client.next_event()
-            assert (again.message_id, again.attempt) == (f"e{i}", 2)
+            assert again.message_id == f"e{i}"
+            assert again.attempt == 2
             await client.ack(again)
         with pytest.raises(Overloaded):
             await client.publish(event("still full", payload=b"x" * 20 * KB))

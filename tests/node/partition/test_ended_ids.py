@@ -49,13 +49,16 @@ async def test_a_long_timer_is_known_for_the_window_after_it_ends(clock, how, to
         async with node.library() as db:
             for offset, (name, state) in enumerate(ENDS.items()):
                 found = await db.get("t", name)
-                assert (found.state, found.payload) == (state, name.encode())
+                assert found.state == state
+                assert found.payload == name.encode()
                 assert found.schedule_ts == (MOVED_MS if name == "moved" else DUE_MS)
                 outcome = "cancelled" if state == "cancelled" else "already_fired"
                 assert await change(client, name) == outcome
                 assert await change(client, name, node.now_ms + DAY_MS) == outcome
                 again = await db.publish("t", name.encode(), message_id=name, at=DUE_MS)
-                assert (again.duplicate, again.offset, again.state) == (True, offset, state)
+                assert again.duplicate is True
+                assert again.offset == offset
+                assert again.state == state
 
 
 @HOW
@@ -146,4 +149,5 @@ async def test_a_new_leader_knows_the_ended_event(clock):
         await trio.sleep(27)
         await nodes[info.leaders[0]].kill()
         again = await db.publish("t", b"x", message_id="a", at=due_ms)
-        assert (again.duplicate, again.state) == (True, "fired")
+        assert again.duplicate is True
+        assert again.state == "fired"

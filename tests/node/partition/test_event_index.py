@@ -80,7 +80,8 @@ def plain_rows(count, nbytes=100, seed=1):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_any_events_are_read_in_any_order(seed):
-    rng, indexed_log = Random(seed), Indexed(segment_bytes=256 * 1024)
+    rng = Random(seed)
+    indexed_log = Indexed(segment_bytes=256 * 1024)
     for _ in range(40):
         indexed_log.publish([any_row(rng) for _ in range(rng.choice((1, 3, 40)))])
         if rng.random() < 0.3:

@@ -49,7 +49,8 @@ async def test_a_retry_that_comes_due_during_a_sweep_waits_without_turns(node, c
     await client.publish(event("a"))
     await client.nack(await client.next_event(), delay_ms=10)
     [partition] = node.node.mode.partition_manager.open_partitions()
-    group, turns = partition.group("g"), []
+    group = partition.group("g")
+    turns = []
 
     def may_send():
         turns.append(None)
@@ -101,9 +102,11 @@ async def test_there_is_no_further_attempt_after_the_expiry(clock):
         await client.nack(in_time, delay_ms=10_000)
         await client.nack(nacked, delay_ms=20_000)
         again = await client.next_event()
-        assert (again.message_id, again.attempt) == ("in time", 2)
+        assert again.message_id == "in time"
+        assert again.attempt == 2
         await node.wait(12_000)
-        assert (kept.message_id, node.now_ms > expires_ms) == ("kept", True)
+        assert kept.message_id == "kept"
+        assert node.now_ms > expires_ms
         assert await client.drain(HOUR_MS) == []
         assert (await progress(client)).lag == 0
         # Four attempts, three events, and no dead-letter topic.
@@ -137,11 +140,13 @@ async def test_an_expired_event_is_visible_to_get_and_replay(node, client):
     await client.subscribe()
     assert await client.drain(1) == []
     found = await client.get("a")
-    assert (found.state, EventBatch(found.batch).expires(0)) == ("fired", expires_ms)
+    assert found.state == "fired"
+    assert EventBatch(found.batch).expires(0) == expires_ms
     async with node.library() as db:
         for by in ("offset", "published", "scheduled", "fired"):
             [seen] = [e async for e in db.replay("t", by=by)]
-            assert (seen.expires_ts, seen.payload) == (expires_ms, b"payload")
+            assert seen.expires_ts == expires_ms
+            assert seen.payload == b"payload"
 
 
 async def test_a_moved_event_keeps_its_expiry(client):
@@ -200,7 +205,8 @@ async def test_a_redriven_dead_letter_does_not_expire(clock):
             await node.wait(5000)
             assert await db.dlq.redrive("t") == 1
             again = await anext(events)
-            assert (again.payload, again.expires_ts) == (b"x", None)
+            assert again.payload == b"x"
+            assert again.expires_ts is None
             await again.ack()
 
 

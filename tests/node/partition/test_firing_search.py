@@ -39,7 +39,8 @@ async def test_a_story_reads_few_records_and_scans_none(autojump_clock, monkeypa
                 "t", [Event(payload=b"", message_id=n, schedule_ts=at) for n in names]
             )
         await trio.sleep(70)
-        reads, at_position = [], Log.at_position
+        reads = []
+        at_position = Log.at_position
         monkeypatch.setattr("chronosdb.node.partition.stored.firing._scan", None)
         monkeypatch.setattr(Log, "at_position", lambda *a: reads.append(a) or at_position(*a))
         for batch in range(20):

@@ -50,8 +50,10 @@ def third() -> EventBatch:
 
 def example_records() -> list[Draft]:
     second = T_MS + 1000
-    target, serial = LogName("t", 8, 0), relay_records.Serial(1, 2, 0)
-    runs, error = records.pack_runs([(0, 1)]), ErrorTrace("E", "f:1", "")
+    target = LogName("t", 8, 0)
+    serial = relay_records.Serial(1, 2, 0)
+    runs = records.pack_runs([(0, 1)])
+    error = ErrorTrace("E", "f:1", "")
     offset = relay_records.KafkaEntry(LogName("t", 8, 0), b"", b"", records.Group("g", 5))
     moved = due({2: T_MS + 9000})
     return [

@@ -28,5 +28,7 @@ def test_retries_are_copied_at_the_snapshot_and_encoded_in_the_checkpoint_thread
     partition.state.end_checkpoint(checkpoint)
     partition.recover(partition.store)
     saved = partition.state.groups["g"]
-    assert (list(saved.cursor.above()), list(saved.retries)) == ([], [7])
-    assert (list(group.cursor.above()), list(group.retries)) == ([(3, 8)], [])
+    assert list(saved.cursor.above()) == []
+    assert list(saved.retries) == [7]
+    assert list(group.cursor.above()) == [(3, 8)]
+    assert list(group.retries) == []

@@ -24,7 +24,8 @@ def counted(values: list[int]) -> list[int]:
 
 @given(batches=st.lists(VALUES, max_size=4), single=VALUES)
 def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(batches, single):
-    one, other = Histogram(BOUNDS), Histogram(BOUNDS)
+    one = Histogram(BOUNDS)
+    other = Histogram(BOUNDS)
     for batch in batches:
         one.add_many(np.array(batch, dtype=np.int64))
     for value in single:

@@ -45,7 +45,8 @@ async def reopen(node, how):
 @pytest.fixture
 def reads(monkeypatch):
     """Count the events that are read."""
-    counts, pages = [], Fetcher.pages
+    counts = []
+    pages = Fetcher.pages
 
     async def counted(self, offsets, *args):
         counts.append(len(offsets))

@@ -138,7 +138,8 @@ async def test_a_moved_event_fires_at_its_new_time_only(node, client):
     assert await change(client, "e3", base + 9000) == "rescheduled"
     assert await change(client, "e3", base + 3) == "rescheduled"
     first = await client.next_event()
-    assert (first.message_id, first.sent_ms - first.schedule_ts) == ("e2", 0)
+    assert first.message_id == "e2"
+    assert first.sent_ms - first.schedule_ts == 0
     await client.ack(first)
     expected = [(base - 5000, "e1"), (base + 3, "e3"), (base + 5000, "e0")]
     assert await rows(client) == expected
@@ -168,12 +169,14 @@ async def test_cancel_where_cancels_the_range_and_a_dry_run_only_counts(client):
     base = START_MS + HOUR_MS
     await client.publish(*(event(f"e{n}", base + n) for n in range(10)))
     for dry_run, left in ((True, 10), (False, 5)):
-        after, total = None, 0
+        after = None
+        total = 0
         while True:
             reply = await client.call(
                 m.CancelWhere, "t", 0, base + 2, base + 7, None, after, 2, dry_run
             )
-            total, after = total + reply.count, reply.next
+            total = total + reply.count
+            after = reply.next
             if after is None:
                 break
         assert total == 5
@@ -205,7 +208,8 @@ async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(node, 
     await node.wait(2000)
     for _ in range(2):
         reply = await client.get("a")
-        assert (reply.state, EventBatch(reply.batch).due[0]) == ("fired", START_MS + 1000)
+        assert reply.state == "fired"
+        assert EventBatch(reply.batch).due[0] == START_MS + 1000
         await save_views(node)
         await restart(node, client)
 

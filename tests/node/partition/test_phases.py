@@ -38,7 +38,8 @@ async def test_a_group_cannot_skip_a_step(wrong):
 
 
 def test_a_second_answer_is_an_error_and_does_not_reach_the_proposal():
-    answers, proposal = Answers(), Mock()
+    answers = Answers()
+    proposal = Mock()
     answers.owed.add(id(proposal))
     answers.commit([proposal])
     with pytest.raises(KeyError):

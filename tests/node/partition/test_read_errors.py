@@ -39,7 +39,8 @@ async def test_a_failed_read_returns_an_error_and_keeps_the_connection(node, cli
     await restart(node, client, "crash")
     with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as raised:
         await client.get("a")
-    assert (raised.value.code, raised.value.retryable) == ("internal", False)
+    assert raised.value.code == "internal"
+    assert raised.value.retryable is False
     assert (await client.get("a")).state == "pending"
     await client.publish(event("b", START_MS + HOUR_MS))
 

@@ -87,4 +87,6 @@ def test_small_records_leave_nothing_for_the_garbage_collector_to_scan():
         cached.remember(fired(offset, 1), 16)
     assert len(gc.get_objects()) - before < 200
     found = cached.stored(7)
-    assert (found.batch.ids(), found.start, found.published_ms) == ([b"e7"], 7, 5)
+    assert found.batch.ids() == [b"e7"]
+    assert found.start == 7
+    assert found.published_ms == 5

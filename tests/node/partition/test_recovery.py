@@ -47,7 +47,8 @@ async def test_events_that_came_due_during_downtime_are_delivered(node, client):
     await client.subscribe()
     assert [d.message_id for d in await client.events(2)] == ["a", "b"]
     later = await client.next_event()
-    assert (later.message_id, later.arrived_ms) == ("later", START_MS + 60_000)
+    assert later.message_id == "later"
+    assert later.arrived_ms == START_MS + 60_000
 
 
 async def test_events_that_fire_at_startup_belong_to_the_new_epoch(node, client):
@@ -79,7 +80,9 @@ async def test_twenty_restarts_lose_and_duplicate_nothing(node, client):
             event(f"soon {i}", START_MS + 1000 * i), event(f"far {i}", START_MS + 10**6 + i)
         )
         got = await client.next_event()
-        assert (got.message_id, got.position, got.attempt) == (f"soon {i}", i, 1)
+        assert got.message_id == f"soon {i}"
+        assert got.position == i
+        assert got.attempt == 1
         await client.ack(got)
         await (node.stop() if i % 2 else node.crash())
         await node.start()
@@ -109,7 +112,8 @@ async def test_attempts_are_counted_over_a_restart(node, client):
     await restart(node, client, "crash")
     await client.subscribe()
     again = await client.next_event()
-    assert (again.attempt, again.arrived_ms) == (2, due_ms)
+    assert again.attempt == 2
+    assert again.arrived_ms == due_ms
 
 
 async def run_workload(node: Broker) -> list[str]:

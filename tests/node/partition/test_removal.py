@@ -67,7 +67,8 @@ def test_a_partition_can_be_removed_from_a_full_disk():
 @pytest.mark.parametrize("survives", ["all", "only what is synced", "any of it"])
 def test_a_power_cut_during_removal_leaves_all_or_nothing(survives):
     for n in count(1):
-        disk, views = disk_with_a_log(), MemoryKV()
+        disk = disk_with_a_log()
+        views = MemoryKV()
         disk.cut_power_at(n)
         try:
             remove_partition(disk, DATA, views, MOVED)

@@ -28,7 +28,8 @@ async def test_a_duplicate_reports_its_state_and_can_be_replaced(node, db, state
     first = await db.publish("t", b"old", message_id="a", after=0 if state == "fired" else 9)
     if state == "cancelled":
         await db.cancel("t", "a")
-    assert (first.state, (await db.publish("t", b"old", message_id="a")).state) == (None, state)
+    assert first.state is None
+    assert (await db.publish("t", b"old", message_id="a")).state == state
     with pytest.raises(Conflict, match="replace=True"):
         await db.publish("t", b"new", message_id="a")
     await db.publish("t", b"new", message_id="a", after=60, replace=True)

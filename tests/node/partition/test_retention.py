@@ -44,7 +44,8 @@ async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[De
             await client.ack(*got)
         await node.wait(1)
         found.append(await client.next_event(within_ms=10))
-        assert (found[-1].message_id, found[-1].schedule_ts) == (name, due_ms)
+        assert found[-1].message_id == name
+        assert found[-1].schedule_ts == due_ms
         await client.ack(found[-1])
     return found
 
@@ -131,7 +132,8 @@ async def test_a_fired_event_keeps_its_new_due_time_for_as_long_as_it_is_stored(
     await days(node, client, 10)
     async with node.library() as db:
         dues = {one.message_id: one.latest_schedule_ts async for one in db.replay("t", by="offset")}
-        assert (first_offset(node) > 0, dues["moved"]) == (True, due_ms)
+        assert first_offset(node) > 0
+        assert dues["moved"] == due_ms
         assert saved()
         await db.delete_group("t", "slow")
     await days(node, client, 3)
@@ -234,7 +236,8 @@ async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(clock
         got = await client.events(13)
         assert Counter(d.message_id == "fails" for d in got) == {False: 12, True: 1}
         [late] = [d for d in got if d.message_id == "fails"]
-        assert (late.attempt, late.offset) == (2, 40)
+        assert late.attempt == 2
+        assert late.offset == 40
 
 
 async def test_retention_keeps_unhandled_dead_letters(clock):
@@ -324,7 +327,8 @@ async def test_a_group_created_during_a_pass_gets_every_retained_event(node, cli
         await client.subscribe("early", credit=1)
         held = await client.next_event()
     await node.wait(1000)
-    assert (held.offset, first_offset(node)) == (0, 0)
+    assert held.offset == 0
+    assert first_offset(node) == 0
     await client.ack(held)
     assert [d.offset for d in await all_of(client, "early")] == list(range(1, 24))
     await client.reconnect()

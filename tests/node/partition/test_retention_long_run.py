@@ -32,7 +32,8 @@ async def test_a_stalled_partition_does_not_block_retention_of_others(clock):
         waiting.pause_writes(paused=True)
         await node.advance(4 * DAY_MS)
         await node.wait(HOUR_MS)
-        assert (segments(node, 0), segments(node, 1)) == (3, 1)
+        assert segments(node, 0) == 3
+        assert segments(node, 1) == 1
         waiting.pause_writes(paused=False)
         await node.wait(1000)
         assert segments(node, 0) == 1

@@ -21,8 +21,11 @@ async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(node, cli
     await client.nack(first, delay_ms=12_345)
     due_ms = node.now_ms + 12_345
     again = await client.next_event()
-    assert (again.arrived_ms, again.attempt) == (due_ms, 2)
-    assert (again.message_id, again.position, again.offset) == ("a", 0, 0)
+    assert again.arrived_ms == due_ms
+    assert again.attempt == 2
+    assert again.message_id == "a"
+    assert again.position == 0
+    assert again.offset == 0
 
 
 async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock):
@@ -52,7 +55,8 @@ async def test_an_unacked_event_goes_to_another_member_after_the_timeout(clock):
         await other.subscribe()
         assert await other.drain(4999) == []
         again = await other.next_event()
-        assert (again.attempt, again.arrived_ms) == (2, lost.arrived_ms + 5000)
+        assert again.attempt == 2
+        assert again.arrived_ms == lost.arrived_ms + 5000
         with pytest.raises(LeaseLost, match="position 0, attempt 1"):
             await silent.nack(lost)
         with pytest.raises(LeaseLost):
@@ -91,7 +95,8 @@ async def test_acks_are_idempotent(client):
     await client.publish(event("a"))
     await client.subscribe()
     got = await client.next_event()
-    first, second = await client.post_ack(got), await client.post_ack(got)
+    first = await client.post_ack(got)
+    second = await client.post_ack(got)
     await client.reply(first)
     await client.reply(second)
     await client.ack(got)
@@ -167,7 +172,8 @@ async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
         dead = await nack_times(client, 3, "no such account")
         await read_dead_letters(node, client)
         got = await client.next_event()
-        assert (got.payload, got.key) == (b"payload", b"k")
+        assert got.payload == b"payload"
+        assert got.key == b"k"
         assert got.meta == {
             "colour": "red",
             "original.reason": "mine",
@@ -296,7 +302,8 @@ async def test_a_dead_letter_is_retried_without_limit(clock):
         await read_dead_letters(node, client)
         last = await nack_times(client, 20, "two")
         again = await client.next_event()
-        assert (again.position, again.meta) == (last.position, last.meta)
+        assert again.position == last.position
+        assert again.meta == last.meta
         await client.ack(again)
         assert await client.drain(200_000) == []
 

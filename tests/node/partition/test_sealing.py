@@ -74,7 +74,8 @@ async def test_an_idle_log_comes_to_rest(node, client, how):
     await restart_and_wait(node, client, how)
     end_lsn = open_log(node.disk).end_lsn
     await days(node, client, 10, per_day=0)
-    assert (open_log(node.disk).end_lsn, segments(node)) == (end_lsn, 1)
+    assert open_log(node.disk).end_lsn == end_lsn
+    assert segments(node) == 1
     assert (await client.get("a")).state == "pending"
 
 

@@ -6,9 +6,11 @@ from chronosdb.wire.errors import NotLeader
 
 
 def test_a_refused_proposal_takes_no_more_acks():
-    outcomes, error = [], NotLeader("deposed")
+    outcomes = []
+    error = NotLeader("deposed")
     proposal = SettleProposal("g", None, SettleReason.PURGED)
     proposal.add([(0, 1)], outcomes.append)
     assert proposal.open
     proposal.refused(error)
-    assert (outcomes, proposal.open) == ([error], False)
+    assert outcomes == [error]
+    assert proposal.open is False

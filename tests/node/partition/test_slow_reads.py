@@ -100,6 +100,7 @@ async def test_status_names_a_partition_that_commits_nothing(clock):
                 assert not (await db.cluster.status()).problems
                 await trio.sleep(2)
                 [problem] = (await db.cluster.status()).problems
-        assert (problem.kind, problem.topic) == ("partition_stalled", "t")
+        assert problem.kind == "partition_stalled"
+        assert problem.topic == "t"
         assert "reading from disk" in problem.message
         assert not (await db.cluster.status()).problems

@@ -165,7 +165,8 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
     def slide_the_window(self, ago: int) -> None:
         floor = self.floor_at(self.now_ms - ago)
         if floor >= self.floor:
-            self.floor, self.window_ms = floor, ago
+            self.floor = floor
+            self.window_ms = ago
             self.state.slide_window(self.now_ms, ago)
 
     def floor_at(self, since_ms: int) -> int:

@@ -130,7 +130,9 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def begin_checkpoint(self) -> None:
         self.unsaved_log, self.log = self.log, []
         self.saving, spent, [self.stale] = self.timers.begin_checkpoint(Cut(self.lsn))
-        self.rows, self.spent, self.saving_lsn = list(self.saving), list(spent), self.lsn
+        self.rows = list(self.saving)
+        self.spent = list(spent)
+        self.saving_lsn = self.lsn
 
     def write_checkpoint(self) -> None:
         self.store.write(self.rows, self.spent)
@@ -197,7 +199,8 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             apply(self.timers, kind, due)
         self.timers.place()
         self.timers.fill()
-        self.log, self.unsaved_log = again, []
+        self.log = again
+        self.unsaved_log = []
 
     @invariant()
     def counters_match(self) -> None:

@@ -109,6 +109,7 @@ async def test_a_dead_letter_waits_for_space(clock):
         assert await client.drain(5000) == []
         node.disk.capacity = 1 << 40
         letter = await client.next_event(within_ms=5000)
-        assert (letter.attempt, len(letter.payload)) == (1, 1_200_000)
+        assert letter.attempt == 1
+        assert len(letter.payload) == 1_200_000
         await client.ack(letter)
         assert await client.drain(60_000) == []

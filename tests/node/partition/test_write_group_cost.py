@@ -16,7 +16,8 @@ from tests.support.raw_client import RawClient, event
 
 FAR_MS = START_MS + 10**9
 #: The number of events cancelled or republished, and of other publishes in the write group.
-MANY, OTHERS = 1000, 200
+MANY = 1000
+OTHERS = 200
 
 
 @pytest.fixture

@@ -47,7 +47,8 @@ class Node:
 @asynccontextmanager
 async def _two(_clock: MockClock) -> AsyncIterator[tuple[Node, Node, MemoryHosts]]:
     hosts = MemoryHosts()
-    a, b = Node(hosts, "a", "b"), Node(hosts, "b", "a")
+    a = Node(hosts, "a", "b")
+    b = Node(hosts, "b", "a")
     async with trio.open_nursery() as nursery:
         await nursery.start(a.run)
         await nursery.start(b.run)

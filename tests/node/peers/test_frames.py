@@ -21,7 +21,8 @@ KEY = b"k" * 32
 
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 20))
 def test_frames_are_reassembled_from_any_chunk_size(bodies, step):
-    reader, found = FrameReader(), []
+    reader = FrameReader()
+    found = []
     stream = b"".join(map(framed, bodies))
     for start in range(0, len(stream), step):
         reader.receive(stream[start : start + step])

@@ -61,7 +61,8 @@ class Port:
 
     async def authenticated(self) -> tuple[trio.SocketStream, Sealer]:
         """Connect and authenticate as peer "a"."""
-        stream, reader = await self.dial(), FrameReader()
+        stream = await self.dial()
+        reader = FrameReader()
         handshake = OutboundHandshake(
             LocalNode("c1", "a", "birth a", SECRET), "b", _AcceptAll(), bytes(32)
         )

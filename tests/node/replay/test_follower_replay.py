@@ -21,7 +21,8 @@ COUNT = 200
 @pytest.fixture
 def served(monkeypatch) -> Counter[str]:
     """Count the bytes of replayed events that arrive from each node, with a small read-ahead."""
-    nbytes, bind = Counter[str](), Connection.bind_replay
+    nbytes = Counter[str]()
+    bind = Connection.bind_replay
 
     def counting(connection, stream, sink):
         def receive(message):

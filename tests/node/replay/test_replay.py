@@ -75,18 +75,24 @@ async def test_the_fields_of_a_replayed_event(clock: MockClock) -> None:
         await db.reschedule("t", "a", at=due + 1000, key=b"k")
         await node.wait(10_000)
         [event] = [e async for e in db.replay("t")]
-        assert (event.message_id, event.payload, event.key, event.meta) == (
-            "a",
-            b"x",
-            b"k",
-            {"n": 1},
-        )
-        assert (event.partition, event.offset, event.published_ts) == (0, 0, published_ts)
-        assert (event.schedule_ts, event.position, event.fired_ts) == (due, None, None)
+        assert event.message_id == "a"
+        assert event.payload == b"x"
+        assert event.key == b"k"
+        assert event.meta == {"n": 1}
+        assert event.partition == 0
+        assert event.offset == 0
+        assert event.published_ts == published_ts
+        assert event.schedule_ts == due
+        assert event.position is None
+        assert event.fired_ts is None
         [event] = [e async for e in db.replay("t", by="scheduled")]
-        assert (event.schedule_ts, event.position, event.fired_ts) == (due + 1000, None, None)
+        assert event.schedule_ts == due + 1000
+        assert event.position is None
+        assert event.fired_ts is None
         [event] = [e async for e in db.replay("t", by="fired")]
-        assert (event.schedule_ts, event.position, event.fired_ts) == (due + 1000, 0, due + 1000)
+        assert event.schedule_ts == due + 1000
+        assert event.position == 0
+        assert event.fired_ts == due + 1000
         assert repr(event) == "<ReplayedEvent 'a' partition=0 offset=0>"
 
 
@@ -98,7 +104,9 @@ async def test_events_between_a_place_and_the_start_are_not_read(node, client, b
     oldest = m.ReplayPlace(4, 0, 0)
     for start_ms, at in ((START_MS + 2000, 2), (START_MS + 10**12, 4), (START_MS, 0)):
         place = await open_stream(client, at, by=by, start=start_ms, place=oldest)
-        assert (place.until, place.at, place.offset) == (4, at, 0)
+        assert place.until == 4
+        assert place.at == at
+        assert place.offset == 0
     await client.drain(1000)
     assert [batch.ids() for batch in frames(client)] == [
         [b"e2", b"e3"],
@@ -109,7 +117,8 @@ async def test_events_between_a_place_and_the_start_are_not_read(node, client, b
 async def test_a_place_beyond_the_end_is_an_error(client) -> None:
     """After data loss or a restore, resuming there would skip new events."""
     await client.publish(event("a"), event("b"))
-    end, behind = m.ReplayPlace(NO_CUT, 2, 0), m.ReplayPlace(NO_CUT, 3, 0)
+    end = m.ReplayPlace(NO_CUT, 2, 0)
+    behind = m.ReplayPlace(NO_CUT, 3, 0)
     assert (await open_stream(client, 1, follow=True, place=end)).at == 2
     assert (await open_stream(client, 2, follow=True, start=9)).at == 9
     with pytest.raises(NotFound, match="stored from offset 0"):
@@ -120,7 +129,8 @@ async def test_nothing_is_sent_beyond_the_credit(client) -> None:
     """Only the last event of a frame may exceed the credit."""
     await client.publish(*(event(f"e{n}", payload=bytes(100)) for n in range(50)))
     await open_stream(client, 1, credit=500)
-    credit, received = 500, 0
+    credit = 500
+    received = 0
     while received < 50:
         assert await client.drain(1000) == []
         batches = frames(client)
@@ -288,7 +298,8 @@ async def test_speed_scales_the_intervals_between_events(clock: MockClock) -> No
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 5, spacing_ms=800)
         replay = db.replay("t", by="published", speed=2)
-        began_s, turns = None, []
+        began_s = None
+        turns = []
         async for _ in replay:
             began_s = began_s or trio.current_time()
             turns.append(round(trio.current_time() - began_s, 3))
@@ -374,10 +385,8 @@ async def test_time_order_is_limited_to_64_partitions_at_once(clock: MockClock) 
             await ids(db.replay("wide", by="published"))
         found = [e async for e in db.replay("wide")]
         assert len(found) == 80
-        partition, mine = (
-            found[0].partition,
-            [e for e in found if e.partition == found[0].partition],
-        )
+        partition = found[0].partition
+        mine = [e for e in found if e.partition == found[0].partition]
         apart = db.replay("wide", by="published", partition=partition)
         assert await ids(apart) == [e.message_id for e in mine]
 

@@ -89,7 +89,8 @@ class Scenario:
         async for event in fired:  # type: ignore[attr-defined]
             known = self.known[event.message_id]
             if known.position is None:
-                known.position, known.fired_ts = event.position, self._node.now_ms
+                known.position = event.position
+                known.fired_ts = self._node.now_ms
                 known.due = event.schedule_ts
             await event.ack()
 
@@ -114,7 +115,8 @@ class Scenario:
             )
         for result in await self._db.publish_many("t", events):
             known = self.known[result.message_id]
-            known.partition, known.offset = result.partition, result.offset
+            known.partition = result.partition
+            known.offset = result.offset
 
     async def _move(self) -> None:
         known = self._any()

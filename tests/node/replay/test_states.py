@@ -9,7 +9,8 @@ from chronosdb.testing import Broker
 
 @pytest.mark.parametrize("interruption", [None, Broker.restart, Broker.crash])
 async def test_a_replay_shows_what_became_of_each_event(chronos_broker, interruption) -> None:
-    soon, late = chronos_broker.now_ms + 5000, chronos_broker.now_ms + 10**9
+    soon = chronos_broker.now_ms + 5000
+    late = chronos_broker.now_ms + 10**9
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
         for name in ("kept", "cancelled", "postponed", "advanced"):

@@ -129,7 +129,9 @@ class Model:
             raise Lost(f"{node.name} leads epoch {self.epoch} without {lost}")
         node.epoch = self.epoch
         node.floor = max(node.floor, self.epoch)
-        node.isr, node.version, node.proposed = self.isr, self.version, None
+        node.isr = self.isr
+        node.version = self.version
+        node.proposed = None
         node.matches = {}
         node.begin = len(node.log)
         node.high = 0
@@ -170,7 +172,9 @@ class Model:
             if node.version != self.version and self.random.random() < 0.7:
                 # The leader learns of the current metadata.
                 if self.epoch == node.epoch:
-                    node.isr, node.version, node.proposed = self.isr, self.version, None
+                    node.isr = self.isr
+                    node.version = self.version
+                    node.proposed = None
                 continue
             high = max(node.high, node.begin)
             others = [name for name in node.isr if name != node.name]

@@ -57,7 +57,8 @@ def _item(epoch: int, session: int, lsn: int, raw: bytes = b"", high: int = 0) -
 
 
 async def test_an_append_from_an_earlier_session_is_rejected(two) -> None:
-    leader, host = await two.leader(), two["b"]
+    leader = await two.leader()
+    host = two["b"]
     committed = await two.settled()
     two.cut_off("a")
     await publish(leader, "uncommitted", acks=int(Acks.LEADER))
@@ -108,7 +109,8 @@ async def test_a_fence_rejects_older_epochs_even_after_a_power_cut(three) -> Non
     await host.crash()
     await host.start()
     begun = await host.replica_manager._begin(BeginItem(1, 0, 4))
-    assert (begun.status, begun.epoch) == (Status.STALE, 5)
+    assert begun.status == Status.STALE
+    assert begun.epoch == 5
     await _begin(host, 5)
 
 
@@ -131,7 +133,8 @@ async def test_an_unknown_partition_is_reported_absent(two) -> None:
     host = two["b"]
     begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
     response = await host.append(AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b""))
-    assert (begun.status, response.status) == (Status.ABSENT, Status.ABSENT)
+    assert begun.status == Status.ABSENT
+    assert response.status == Status.ABSENT
 
 
 async def test_a_follower_never_discards_committed_records(two) -> None:

@@ -150,7 +150,8 @@ async def test_both_isrs_count_while_a_proposal_is_undecided(two, fate: str) -> 
         await publish(leader, "one")
     assert timeout.cancelled_caught
     assert _isr(two) == (("a",) if fate == "unknown" else ("a", "b"))
-    two.proposals, two.deaf = "decided", told
+    two.proposals = "decided"
+    two.deaf = told
     two.tell(FIRST)
     with trio.fail_after(10):
         assert await publish(leader, "two") == Placement(1)

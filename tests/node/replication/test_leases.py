@@ -54,7 +54,8 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
     assert two["a"].life is not None
     two["a"].life.lease.set(held=False)
     await trio.sleep(30)
-    assert (looked < 10, len(sent)) == (True, 1)
+    assert looked < 10
+    assert len(sent) == 1
     two["a"].life.lease.set(held=True)
     await trio.sleep(10)
     assert len(sent) > 1

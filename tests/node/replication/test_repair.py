@@ -65,7 +65,8 @@ async def test_corruption_found_by_a_reader_is_repaired_without_failover(
 ) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
-        leader, records = await w.leader(), w["a"].records()
+        leader = await w.leader()
+        records = w["a"].records()
         _flip(w["a"], records[20])
         with pytest.raises(CorruptRecord):
             list(leader.history().log.scan())
@@ -82,7 +83,8 @@ async def test_corruption_is_repaired_when_a_replica_opens(
 ) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
-        host, records = w[name], w["c"].records()
+        host = w[name]
+        records = w["c"].records()
         await host.crash()
         if name == "a":
             assert await w.elect() in {"b", "c"}
@@ -121,7 +123,8 @@ async def test_a_follower_resumes_applying_after_a_repair(autojump_clock: MockCl
 async def test_a_leader_that_needs_a_corrupt_record_steps_down(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
-        leader, records = await w.leader(), w["a"].records()
+        leader = await w.leader()
+        records = w["a"].records()
         _flip(w["a"], records[20])
         outcomes: list[Any] = []
         async with trio.open_nursery() as nursery:
@@ -171,7 +174,8 @@ async def test_an_unrepairable_log_is_quarantined_and_replicated_again(
 ) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
-        host, records = w["b"], w["a"].records()
+        host = w["b"]
+        records = w["a"].records()
         await host.crash()
         first = _ruin(host)
         await host.start()

@@ -98,11 +98,13 @@ async def test_nothing_is_visible_before_it_is_committed(three) -> None:
         nursery.start_soon(publish, leader, "unseen")
         await trio.sleep(1)
         committer = leader._committer
-        assert (committer.end_offset, committer.end_position) == (1, 0)
+        assert committer.end_offset == 1
+        assert committer.end_position == 0
         assert leader.find(b"unseen") is None
         assert leader.history().end_lsn < leader._log.end_lsn
         three.hosts.heal()
-    assert (committer.end_offset, committer.end_position) == (2, 1)
+    assert committer.end_offset == 2
+    assert committer.end_position == 1
 
 
 @pytest.mark.parametrize(("acks", "replicas"), [(Acks.LEADER, 1), (Acks.QUORUM, 2), (Acks.ALL, 3)])
@@ -387,7 +389,8 @@ async def test_records_of_earlier_epochs_commit_only_with_the_epoch_record(
             assert await w.elect() == "a"
         await trio.sleep(0.1)
         epoch = w["a"].records()[-1]
-        assert (epoch.kind, epoch.epoch) == (Kind.EPOCH, 2)
+        assert epoch.kind == Kind.EPOCH
+        assert epoch.epoch == 2
         assert epoch.lsn > committed
         for name in "bc":
             life = w[name].life
@@ -408,7 +411,8 @@ async def test_a_replica_that_opens_while_the_node_fails_hides_no_error(
     autojump_clock: MockClock,
 ) -> None:
     async with world(autojump_clock, "a") as w:
-        manager, late = w["a"].replica_manager, PartitionId(FIRST.topic, FIRST.topic_id, 1)
+        manager = w["a"].replica_manager
+        late = PartitionId(FIRST.topic, FIRST.topic_id, 1)
         manager._stopping.set()  # This ends `run`, as another replica's disk error does.
         with trio.move_on_after(1) as cancelled_by_the_node:
             await manager.hold(late, w.assignments[FIRST], w["a"].plan(late))

@@ -25,7 +25,8 @@ class Run:
         self.loop = DrivenAgenda(self.clock)
         self.agenda = self.loop.agenda
         self.calls = []
-        self.a, self.b = partial(self._note, "a"), partial(self._note, "b")
+        self.a = partial(self._note, "a")
+        self.b = partial(self._note, "b")
 
     def _note(self, name):
         self.calls.append((name, round(self._now_s() * 1000)))
@@ -127,7 +128,8 @@ async def test_work_for_the_next_turn_queues_behind_the_others(autojump_clock):
 
 
 async def test_a_lane_runs_few_callbacks_in_each_turn(autojump_clock):
-    run, called = Run(autojump_clock), []
+    run = Run(autojump_clock)
+    called = []
     lane = Lane(run.agenda, 2)
     for number in range(5):
         lane.add(partial(called.append, number))

@@ -38,13 +38,15 @@ async def test_a_page_waits_until_the_largest_stalled_holder_is_evicted(budget, 
     with await budget.turn(urgent=True):
         assert trio.current_time() == 0
     with await budget.turn():
-        assert (evicted, budget.used) == ([21], 14 * MIB)
+        assert evicted == [21]
+        assert budget.used == 14 * MIB
         assert 2 <= trio.current_time() < 2.2
 
 
 async def test_a_holder_that_makes_progress_is_waited_for(budget, autojump_clock):
     del autojump_clock
-    share, woken = hold(budget, evicted := [], 40), trio.Event()
+    share = hold(budget, evicted := [], 40)
+    woken = trio.Event()
     budget.when_room(woken.set)
     for _ in range(10):
         await trio.sleep(1)
@@ -59,7 +61,8 @@ async def test_memory_that_could_not_wait_starts_an_eviction(budget, autojump_cl
     del autojump_clock
     hold(budget, evicted := [], 41)
     await trio.sleep(3)
-    assert (evicted, budget.used) == ([41], 0)
+    assert evicted == [41]
+    assert budget.used == 0
 
 
 async def test_responses_in_progress_hold_up_others_only_for_a_second(budget, autojump_clock):

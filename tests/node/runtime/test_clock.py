@@ -86,4 +86,5 @@ def test_a_pause_between_two_readings_is_no_step() -> None:
 
     clock = Clock(read_ns, read_ns)
     clock.guard(TimeOptions(1000, 0, 60_000, in_cluster=False), None)
-    assert (clock.now_ms(), clock.keeper.steps) == (9000, 0)
+    assert clock.now_ms() == 9000
+    assert clock.keeper.steps == 0

@@ -33,10 +33,12 @@ def test_a_write_that_later_fsyncs_overtake_counts_only_once_it_is_stalled():
         watch.wait(2)
         assert watch.disk.delay_s() == 2
         watch.sync(0.125)
-        assert (watch.disk.delay_s(), watch.disk.is_stalled()) == (0.125, False)
+        assert watch.disk.delay_s() == 0.125
+        assert watch.disk.is_stalled() is False
         watch.wait(STALL_S)
         watch.sync(0.125)
-        assert (watch.disk.delay_s(), watch.disk.is_stalled()) == (STALL_S + 2.25, True)
+        assert watch.disk.delay_s() == STALL_S + 2.25
+        assert watch.disk.is_stalled() is True
 
     watch.disk.write(long_write)
     assert watch.disk.waiting_s() == 0

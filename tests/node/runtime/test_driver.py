@@ -41,7 +41,8 @@ class Passes(trio.abc.Instrument):
 
 @driven
 async def test_timers_and_descriptors_are_served_without_passes_of_trio():
-    fd, left = os.eventfd(1), list(range(50))
+    fd = os.eventfd(1)
+    left = list(range(50))
     trio.lowlevel.add_instrument(passes := Passes())
     async with running() as agenda:
 

@@ -20,11 +20,14 @@ ROWS = [(n.to_bytes(2), b"x") for n in range(1000)]
 
 async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
     root = Environment().watched().open_views(str(tmp_path / "views"), 1 << 20)
-    views, keys = root.namespaced(b"p"), [key for key, _ in ROWS]
+    views = root.namespaced(b"p")
+    keys = [key for key, _ in ROWS]
     views.write(ROWS)
     assert await patiently(lambda: list(views.scan())) == ROWS
     assert await patiently(views.get_many, keys) == [b"x"] * len(ROWS)
-    disk, get, found = threading.Event(), LevelKV.get_many, []
+    disk = threading.Event()
+    get = LevelKV.get_many
+    found = []
     monkeypatch.setattr(LevelKV, "get_many", lambda *args: disk.wait(20) and get(*args))
 
     async def read(key):
@@ -36,7 +39,8 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
         await trio.sleep(0.1)
         with pytest.raises(ReadNeeded):
             briefly(views.get, keys[-1])
-        assert (found, views.last()) == ([], keys[-1])
+        assert found == []
+        assert views.last() == keys[-1]
         disk.set()
     assert found == [b"x"] * 3
     root.close()
@@ -50,7 +54,8 @@ async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(
     await client.publish(event("b"))
     async with trio.open_nursery() as nursery:
         with node.threads.held("read_briefly"):
-            request, found = await client.publish_later(event("a")), []
+            request = await client.publish_later(event("a"))
+            found = []
 
             async def get():
                 found.append(await other.get("a"))
@@ -79,7 +84,8 @@ async def test_a_stalled_load_of_timers_loses_none(clock):
 async def test_a_slow_read_is_made_once(tmp_path, monkeypatch):
     root = Environment().watched().open_views(str(tmp_path / "views"), 1 << 20)
     root.write(ROWS)
-    get_many, calls = LevelKV.get_many, []
+    get_many = LevelKV.get_many
+    calls = []
 
     def slow(store, keys):
         calls.append(keys)
@@ -108,8 +114,10 @@ def stalling_views():
 
 @pytest.mark.parametrize("seed", range(30))
 async def test_a_kept_read_is_never_older_than_a_write(seed):
-    rng, (root, _) = Random(seed), stalling_views()
-    views, keys = root.namespaced(b"p"), [bytes([n]) for n in range(12)]
+    rng = Random(seed)
+    (root, _) = stalling_views()
+    views = root.namespaced(b"p")
+    keys = [bytes([n]) for n in range(12)]
     views.write((key, b"old") for key in keys[::2])
     writes = iter(range(6))
 

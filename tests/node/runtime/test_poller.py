@@ -21,7 +21,8 @@ class Collector:
 
 
 async def test_all_data_arrives_before_the_end() -> None:
-    data, received = bytes(range(251)) * 10_000, Collector(wants_more=True)
+    data = bytes(range(251)) * 10_000
+    received = Collector(wants_more=True)
     async with connection() as (served, client), trio.open_nursery() as nursery:
 
         async def send() -> None:
@@ -46,7 +47,8 @@ async def test_data_waits_without_a_busy_loop_while_nobody_receives(cancelled: b
         await client.send_all(b"two")
         await wait_all_tasks_blocked(0.01)
         assert await served.receive_while(later := Collector(wants_more=False))
-        assert (received.data, later.data) == (b"one", b"two")
+        assert received.data == b"one"
+        assert later.data == b"two"
 
 
 async def test_a_receivers_error_affects_only_its_own_task() -> None:

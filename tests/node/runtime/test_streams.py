@@ -102,7 +102,8 @@ async def test_closing_the_stream_wakes_a_waiting_reader() -> None:
 
 async def test_stalled_lookups_leave_trios_threads_free(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections to peers need those threads to resolve their own hosts."""
-    started, answer = threading.Semaphore(0), threading.Event()
+    started = threading.Semaphore(0)
+    answer = threading.Event()
 
     def stalled(*_: object, **__: object) -> list[tuple[object, ...]]:
         started.release()

@@ -24,4 +24,5 @@ async def test_an_error_lets_running_calls_finish_and_starts_no_more(clock):
 
     with pytest.raises(NotFound):
         await run_each([1, 2, 3, 4], run, 2)
-    assert (finished, clock.current_time()) == ([1, 3], 4)
+    assert finished == [1, 3]
+    assert clock.current_time() == 4

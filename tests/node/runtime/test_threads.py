@@ -62,7 +62,8 @@ def test_sequential_calls_share_a_thread() -> None:
 def test_a_cancelled_caller_waits_for_the_running_call() -> None:
 
     async def scenario(threads: WorkerThreads) -> None:
-        began, may_end = trio.Event(), threading.Event()
+        began = trio.Event()
+        may_end = threading.Event()
         token = trio.lowlevel.current_trio_token()
         ended: list[bool] = []
 
@@ -147,7 +148,8 @@ def test_an_idle_thread_keeps_nothing_alive() -> None:
 
 
 async def test_a_commit_that_hangs_is_reported_when_it_ends():
-    released, ended = threading.Event(), Future()
+    released = threading.Event()
+    ended = Future()
     WorkerThreads().start_commit(lambda: released.wait(WAIT_S), ended.set, block=True)
     assert not ended.is_set
     released.set()
@@ -157,7 +159,8 @@ async def test_a_commit_that_hangs_is_reported_when_it_ends():
 @pytest.mark.parametrize("block", [False, True])
 async def test_a_commit_reports_its_error(monkeypatch, block):
     monkeypatch.setattr("chronosdb.node.runtime.threads._COMMIT_MS", 1000 * WAIT_S)
-    errors, ended = [], trio.Event()
+    errors = []
+    ended = trio.Event()
     WorkerThreads().start_commit(
         lambda: 1 / 0, lambda error: (errors.append(error), ended.set()), block=block
     )

@@ -262,7 +262,8 @@ async def test_a_change_sent_to_an_isolated_scheduler_is_not_applied_late(
 def _fail_first_read(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the node's first metadata read as Raft leader fail."""
     metadata = node.mode.metadata
-    read, failed = metadata.read, False
+    read = metadata.read
+    failed = False
 
     async def reading() -> ClusterView:
         nonlocal failed
@@ -304,7 +305,8 @@ async def test_a_new_scheduler_finishes_an_interrupted_replacement(
     )
     await client.call(m.PutSchedule, "s", old, False)
     await trio.sleep(5.3)
-    change, replaced = raft_leader.mode.metadata.change, trio.Event()
+    change = raft_leader.mode.metadata.change
+    replaced = trio.Event()
 
     async def hang_after_put(command: Command, **options: Any) -> Result:
         result = await change(command, **options)

@@ -52,7 +52,8 @@ async def test_a_stored_policy_survives_a_put_that_names_none(put):
 async def test_a_default_policy_follows_a_new_expression(put):
     await put(b"", cron="*/5 * * * *")
     daily = await put(b"", cron="30 2 * * *")
-    assert (daily.gap, daily.fold) == ("shift", "first")
+    assert daily.gap == "shift"
+    assert daily.fold == "first"
 
 
 async def test_an_edit_keeps_the_phase_of_an_interval(put):

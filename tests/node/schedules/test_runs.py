@@ -119,7 +119,9 @@ async def test_a_trigger_runs_a_paused_schedule_and_counts_as_a_run(db) -> None:
     async with db.consume("t", group="g") as events:
         message_id = await db.schedules.trigger("s")
         async with await events.receive(1) as event:
-            assert (event.message_id, event.payload, event.key) == (message_id, b"p", b"k")
+            assert event.message_id == message_id
+            assert event.payload == b"p"
+            assert event.key == b"k"
             assert event.meta == {"a": 1}
             with pytest.raises(Conflict, match="unfinished in group 'g'"):
                 await db.schedules.trigger("s")

@@ -33,7 +33,8 @@ async def test_a_pause_cancels_pending_events_and_resume_continues_from_now(one)
     await one.put(every_ms=SECOND_MS)
     await one.receive_for(10 * SECOND_MS + 500)
     paused = await one.pause()
-    assert (paused.paused, paused.next_ms) == (True, None)
+    assert paused.paused is True
+    assert paused.next_ms is None
     assert await one.receive_for(MINUTE_MS) == []
     resumed = await one.pause(paused=False)
     resumed_ms = one.node.now_ms

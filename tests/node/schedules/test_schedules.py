@@ -133,7 +133,8 @@ async def test_recall_skips_occurrences_missed_during_the_downtime(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     looked = [0]
-    recall, wanted = Scheduler.load_occurrences, Plan.wanted
+    recall = Scheduler.load_occurrences
+    wanted = Plan.wanted
 
     def counted(plan: Plan, now_ms: int) -> Wanted:
         found = wanted(plan, now_ms)
@@ -173,7 +174,9 @@ async def test_a_restarted_node_yields_between_schedules(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Examining ten thousand schedules takes longer than a node lease lasts."""
-    steps, plan_of, wanted = Steps(), Plan.of, Plan.wanted
+    steps = Steps()
+    plan_of = Plan.of
+    wanted = Plan.wanted
 
     def planned(info: ScheduleInfo) -> Plan:
         steps.looked()
@@ -199,7 +202,8 @@ async def test_a_restarted_node_yields_between_schedules(
 
 
 async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None:
-    start_ms, end_ms = START_MS + HOUR_MS, START_MS + HOUR_MS + 3 * MINUTE_MS
+    start_ms = START_MS + HOUR_MS
+    end_ms = START_MS + HOUR_MS + 3 * MINUTE_MS
     async with owner(clock) as one:
         await one.put(every_ms=MINUTE_MS, start_ms=start_ms, end_ms=end_ms)
         got = await one.receive_for(2 * HOUR_MS)

@@ -79,7 +79,8 @@ async def test_a_bad_sector_in_the_newest_segment_is_repaired_at_start(autojump_
 
 async def test_a_replica_with_an_unreadable_end_is_no_witness_until_copied_again(autojump_clock):
     async with filled(autojump_clock) as (_, (leader, node, _)):
-        position, end_lsn = last_byte(node), replica(node).log.end_lsn
+        position = last_byte(node)
+        end_lsn = replica(node).log.end_lsn
         await node.kill()
         node.disk.break_sector(segments(node)[-1], position)
         await node.start()
@@ -93,7 +94,8 @@ async def test_a_replica_with_an_unreadable_end_is_no_witness_until_copied_again
 
 async def test_a_read_error_that_goes_away_costs_no_replica(autojump_clock):
     async with filled(autojump_clock) as (_, (leader, node, _)):
-        path, position = segments(node)[-1], last_byte(node)
+        path = segments(node)[-1]
+        position = last_byte(node)
         await node.kill()
         node.disk.break_sector(path, position)
         await node.start()

@@ -124,7 +124,8 @@ async def test_unusable_new_files_keep_the_old_certificate(
 async def test_expiry_is_reported(autojump_clock, pki, days, left, kinds) -> None:
     pki.renew(days=days, age_days=ISSUED_AT_START + days - left)
     unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
     async with broker(autojump_clock, **pki.settings) as node:
         assert list(await problems(node, unverified)) == kinds
 

@@ -54,7 +54,8 @@ async def read(stream, size: int, step: int = 65_536) -> bytes:
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("step", [100, 16_384, 1_000_000])
 async def test_reads_of_any_size_return_all_data_and_the_end(pki, version, step: int) -> None:
-    data, context = Random(1).randbytes(100_000), client_context(pki.ca)
+    data = Random(1).randbytes(100_000)
+    context = client_context(pki.ca)
     context.maximum_version = version
     async with connected(pki, context) as (client, server):
         async with trio.open_nursery() as nursery:
@@ -66,7 +67,8 @@ async def test_reads_of_any_size_return_all_data_and_the_end(pki, version, step:
 
 @pytest.mark.parametrize("wants_more", [False, True])
 async def test_a_receiver_gets_all_data_however_often_it_pauses(pki, wants_more: bool) -> None:
-    data, received = Random(1).randbytes(1_000_000), bytearray()
+    data = Random(1).randbytes(1_000_000)
+    received = bytearray()
 
     def receiver(chunk) -> bool:
         received.extend(chunk)
@@ -108,7 +110,8 @@ async def test_a_corrupt_record_breaks_the_stream(pki) -> None:
 @pytest.mark.parametrize("user", ["billing_2", "ann@example.com", None])
 async def test_a_client_certificate_names_its_user(pki, user: str | None) -> None:
     async with connected(pki, pki.client(user) if user else client_context(pki.ca)) as (_, server):
-        assert (server.certificate_name(), server.remote_host()) == (user, "127.0.0.1")
+        assert server.certificate_name() == user
+        assert server.remote_host() == "127.0.0.1"
 
 
 @pytest.mark.parametrize("workers", [False, True])

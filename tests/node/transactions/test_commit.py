@@ -59,7 +59,8 @@ async def test_an_error_commits_nothing_and_nacks(autojump_clock, mistake, error
                 tx.publish("t", b"local")
                 tx.publish("out", b"remote")
                 mistake(tx)
-        assert (await stored(db, "t"), await stored(db)) == ([b"0"], [])
+        assert await stored(db, "t") == [b"0"]
+        assert await stored(db) == []
         assert [one.reason.split(":")[0] for one in await letters(db, "t")] == [error.__name__]
 
 
@@ -85,8 +86,10 @@ async def test_a_zombie_commits_nothing(autojump_clock, cause):
 
 async def test_a_commit_whose_response_is_lost_gets_the_same_answer(autojump_clock):
     async with stage(autojump_clock) as (node, db, events), trio.open_nursery() as nursery:
-        event, source = await anext(events), partition_of(node, "t")
-        lost, commit = [], source.commit
+        event = await anext(events)
+        source = partition_of(node, "t")
+        lost = []
+        commit = source.commit
         source.commit = lambda transaction, fired, _outcome: commit(transaction, fired, lost.append)
 
         async def crash():
@@ -105,7 +108,8 @@ async def test_a_commit_whose_receipt_has_expired_is_not_reported_as_refused(aut
         stage(autojump_clock, **settings) as (node, db, events),
         trio.open_nursery() as nursery,
     ):
-        event, source = await anext(events), partition_of(node, "t")
+        event = await anext(events)
+        source = partition_of(node, "t")
         commit = source.commit
         source.commit = lambda transaction, fired, _outcome: commit(
             transaction, fired, lambda _: None
@@ -152,7 +156,8 @@ async def test_of_two_commits_in_one_write_only_one_counts(autojump_clock):
             await forward(event)
 
     async with stage(autojump_clock) as (node, db, events):
-        event, committer = await anext(events), partition_of(node, "t")._committer
+        event = await anext(events)
+        committer = partition_of(node, "t")._committer
         committer.pause(True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(race, event)
@@ -200,7 +205,8 @@ async def test_the_same_id_again_changes_nothing(autojump_clock):
         await node.restart()
         async with db.transaction(id="checkout-7") as again:
             again.publish("t", b"again")
-        assert (first.duplicate, again.duplicate) == (False, True)
+        assert first.duplicate is False
+        assert again.duplicate is True
         assert again.committed_ts == first.committed_ts
         assert await stored(db, "t") == []
         with pytest.raises(RuntimeError, match="has ended"):

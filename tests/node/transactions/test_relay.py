@@ -99,7 +99,8 @@ async def test_a_stuck_target_has_a_bounded_backlog_and_delays_no_other(
         leader = nodes[(await nodes.wait_for_leaders("_transactions")).leaders[0]]
         reading = Reading("")
         reading.add(partition_of(leader, "_transactions"), leader.now_ms)
-        assert (reading.unrelayed, reading.unrelayed_ms > 10_000) == (1, True)
+        assert reading.unrelayed == 1
+        assert reading.unrelayed_ms > 10_000
         with pytest.raises(Overloaded, match="cannot delete"):
             await db.delete_topic("_transactions")
         await down.start()
@@ -127,11 +128,9 @@ async def test_impossible_effects_become_dead_letters(autojump_clock, topic):
             tx.publish(topic, b"fine")
         conflict, late = await letters(db, topic)
         assert "other content" in conflict.reason
-        assert (late.group, late.message_id, "expires" in late.reason) == (
-            "(reschedule)",
-            "a",
-            True,
-        )
+        assert late.group == "(reschedule)"
+        assert late.message_id == "a"
+        assert "expires" in late.reason
         assert await db.dlq.redrive(topic) == 1
         assert (await stored(db, topic))[-3:] == [b"old", b"fine", b"conflicts"]
 
@@ -208,5 +207,6 @@ async def test_republishing_repeats_replacements_and_reports_unrelayed_effects(a
         await forward(await anext(events))
         for published in (2, 0):
             report = await Republisher(db, "out", source.history().log, 0).run(lambda _: None)
-            assert (report.published, report.rejected) == (published, 1)
+            assert report.published == published
+            assert report.rejected == 1
             assert [one.payload async for one in db.pending("out")] == [b"new"]

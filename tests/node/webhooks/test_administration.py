@@ -19,7 +19,8 @@ KEY = b"0123456789abcdef" * 2
 
 
 async def test_the_http_api_manages_a_webhook(node, db, net):
-    api, path = Api(node), "/topics/t/groups/g/webhook"
+    api = Api(node)
+    path = "/topics/t/groups/g/webhook"
     await api.post(path, 400, url=URL, concurrency=0)
     await api.post("/topics/none/groups/g/webhook", 404, url=URL)
     created = await api.post(path, url=URL, mode="keyed", timeout="5s", concurrency=3)
@@ -35,7 +36,8 @@ async def test_the_http_api_manages_a_webhook(node, db, net):
     assert call.target == "/due/2"
     assert all(call.is_signed_with(one["secret"]) for one in (created, rotated))
     shown = await api.get(path)
-    assert (shown["status"]["delivered"], "secret" in shown) == (1, False)
+    assert shown["status"]["delivered"] == 1
+    assert "secret" not in shown
     assert await api.get("/webhooks") == {"webhooks": [shown], "enabled": True}
     assert (await api.get("/webhooks", topic="u"))["webhooks"] == []
     await api.delete(path, 204)
@@ -68,14 +70,17 @@ async def test_a_webhook_continues_an_existing_group_unless_it_is_ordered(db, ne
     await publish(db, 1)
     one = (await db.webhooks.create("t", "g", URL)).webhook
     await trio.sleep(1)
-    assert (one.mode, one.max_attempts, net.receiver.accepted) == ("keyed", 3, ["e0"])
+    assert one.mode == "keyed"
+    assert one.max_attempts == 3
+    assert net.receiver.accepted == ["e0"]
     await db.create_group("t", "ordered", mode="ordered")
     with pytest.raises(Conflict, match="ordered"):
         await db.webhooks.create("t", "ordered", URL)
 
 
 async def test_only_the_repetition_of_a_request_gets_its_secret_again(node):
-    session, settings = node.node.service.session(ANONYMOUS), m.WebhookSettings(URL)
+    session = node.node.service.session(ANONYMOUS)
+    settings = m.WebhookSettings(URL)
     for call, arguments in (
         (session.create_webhook, {"settings": settings, "token": b"a" * 16}),
         (session.rotate_webhook, {"overlap_ms": 0, "token": b"b" * 16}),
@@ -87,7 +92,8 @@ async def test_only_the_repetition_of_a_request_gets_its_secret_again(node):
 
 async def test_a_new_url_ends_the_wait_for_the_old_one(db, net):
     new = Receiver()
-    net.names["new.example"], net.servers["192.0.2.2"] = ["192.0.2.2"], new.serve
+    net.names["new.example"] = ["192.0.2.2"]
+    net.servers["192.0.2.2"] = new.serve
     net.receiver.respond = lambda _: (503, {"retry-after": 999})
     await db.webhooks.create("t", "g", URL)
     await publish(db, 1)

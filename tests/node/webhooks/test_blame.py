@@ -21,7 +21,8 @@ async def test_a_quiet_webhooks_only_event_uses_its_attempts_by_timing_out(db, n
     await db.webhooks.create("t", "g", URL, timeout=2, max_attempts=2)
     await publish(db, 1)
     await trio.sleep(60)
-    assert (await letters(db), len(net.receiver.calls)) == ({"e0": "timeout"}, 3)
+    assert await letters(db) == {"e0": "timeout"}
+    assert len(net.receiver.calls) == 3
 
 
 @pytest.mark.parametrize(
@@ -41,7 +42,8 @@ async def test_an_outage_makes_no_dead_letter_at_one_call_at_a_time(
     assert len(await problems(db)) == 1
     net.receiver.respond = after(0)
     await net.receiver.until(1 + count, within_s=200)
-    assert (await letters(db), await problems(db)) == ({}, {})
+    assert await letters(db) == {}
+    assert await problems(db) == {}
 
 
 async def healthy_calls(clock, mode, broken):
@@ -52,7 +54,8 @@ async def healthy_calls(clock, mode, broken):
         await db.publish_many("t", [Event(payload=b"", key=str(n % 10)) for n in range(1000)])
         await db.webhooks.create("t", "g", URL, mode=mode, timeout=1, concurrency=8)
         await trio.sleep(3)
-        before, states = len(net.receiver.accepted), set()
+        before = len(net.receiver.accepted)
+        states = set()
         for _ in range(10):
             await trio.sleep(1)
             states.add(await state(db))
@@ -92,7 +95,8 @@ async def test_the_probes_of_an_endpoint_that_is_down_are_fresh_events(clock):
         await db.webhooks.create("t", "g", URL, concurrency=4)
         await trio.sleep(120)
         ids = [call.id for call in net.receiver.calls]
-        assert (await state(db), len(ids) > 10) == ("down", True)
+        assert await state(db) == "down"
+        assert len(ids) > 10
         assert len(set(ids)) == len(ids)
 
 
@@ -105,7 +109,8 @@ async def test_one_events_410_pauses_the_webhook_only_once(db, net):
     assert await state(db) == "paused"
     await db.resume_group("t", "g")
     await net.receiver.until(3, within_s=1)
-    assert (await letters(db), await state(db)) == ({"gone0": "HTTP 410"}, "active")
+    assert await letters(db) == {"gone0": "HTTP 410"}
+    assert await state(db) == "active"
 
 
 async def test_retry_after_never_shortens_the_backoff(db, net):
@@ -115,7 +120,10 @@ async def test_retry_after_never_shortens_the_backoff(db, net):
     await trio.sleep(90)
     start, *later = (call.at_ms / 1000 for call in net.receiver.calls)
     first, second, third, fourth = (b - a for a, b in zip([start, *later], later, strict=False))
-    assert (round(first), round(second), 16 <= third <= 20.1, fourth >= 32) == (12, 12, 1, 1)
+    assert round(first) == 12
+    assert round(second) == 12
+    assert (16 <= third <= 20.1) == 1
+    assert (fourth >= 32) == 1
 
 
 async def test_a_webhook_whose_calls_all_fail_is_a_problem_until_one_succeeds(db, net):
@@ -146,7 +154,8 @@ async def test_no_outage_behind_a_gateway_uses_an_attempt(clock, seed):
         await trio.sleep(rng.uniform(1, 90))
         net.receiver.respond_to_all(after(0))
         await trio.sleep(120)
-        assert (await letters(db), len(net.receiver.accepted)) == ({}, before + count)
+        assert await letters(db) == {}
+        assert len(net.receiver.accepted) == before + count
 
 
 async def test_a_retry_that_meets_the_start_of_an_outage_uses_no_attempt(db, net):

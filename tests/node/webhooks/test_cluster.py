@@ -29,9 +29,11 @@ async def hooked_cluster(_clock, seed=0, level=None):
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", range(2))
 async def test_every_event_arrives_and_none_early_while_everything_fails(clock, seed):
-    rng, count = Random(seed), 150
+    rng = Random(seed)
+    count = 150
     async with hooked_cluster(clock, seed) as (nodes, db, net):
-        receiver, start_ms = net.receiver, nodes.any.now_ms
+        receiver = net.receiver
+        start_ms = nodes.any.now_ms
         secret = (await db.webhooks.create("t", "g", URL, timeout=2, backoff_max=2)).secret
         due = {f"e{n}": start_ms + rng.randrange(1000, 25_000) for n in range(count)}
         await db.publish_many(
@@ -41,7 +43,8 @@ async def test_every_event_arrives_and_none_early_while_everything_fails(clock, 
         def flaky(call):
             return rng.choice([after(0.2)] * 12 + [after(0, 500), after(0, 503), hang])(call)
 
-        receiver.respond, senders = flaky, set()
+        receiver.respond = flaky
+        senders = set()
         for _ in range(3):
             await trio.sleep(3)
             senders.add(name := (await db.webhooks.get("t", "g")).status.node)

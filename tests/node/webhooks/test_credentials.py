@@ -29,22 +29,23 @@ async def call_of(db, net):
 
 async def test_headers_and_a_given_secret_outlast_rotations_updates_and_restarts(node, db, net):
     issued = await db.webhooks.create("t", "g", URL, headers=HEADERS, secret=SECRET)
-    assert (issued.secret, issued.webhook.header_names) == (
-        SECRET,
-        ("authorization", "x-api-key"),
-    )
+    assert issued.secret == SECRET
+    assert issued.webhook.header_names == ("authorization", "x-api-key")
     generated = (await db.webhooks.rotate("t", "g", overlap="1m")).secret
     await db.webhooks.update("t", "g", url=URL + "/moved", timeout=5)
     await node.restart()
     call = await call_of(db, net)
     assert call.headers["authorization"] == HEADERS["Authorization"]
-    assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (True, True)
+    assert call.is_signed_with(SECRET) is True
+    assert call.is_signed_with(generated) is True
 
     await db.webhooks.update("t", "g", headers={"X-Api-Key": "new"})
     await trio.sleep(60)
     call = await call_of(db, net)
-    assert ("authorization" in call.headers, call.headers["x-api-key"]) == (False, "new")
-    assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (False, True)
+    assert "authorization" not in call.headers
+    assert call.headers["x-api-key"] == "new"
+    assert call.is_signed_with(SECRET) is False
+    assert call.is_signed_with(generated) is True
 
 
 async def test_headers_do_not_follow_the_url_to_another_origin(db):
@@ -75,7 +76,8 @@ async def test_bad_credentials_are_refused_at_each_entrance_and_not_quoted(clock
             await db.webhooks.create("t", "g", URL, **given)
         with pytest.raises(InvalidArgument, match=text) as by_node:
             await node.node.service.session(ANONYMOUS).create_webhook(
-                *("t", "g"),
+                "t",
+                "g",
                 settings=m.WebhookSettings(URL),
                 token=bytes(16),
                 credentials=m.WebhookCredentials(**given),
@@ -87,12 +89,14 @@ async def test_bad_credentials_are_refused_at_each_entrance_and_not_quoted(clock
 
 
 async def test_the_http_api_takes_credentials(node, db, net):
-    api, path = Api(node), "/topics/t/groups/g/webhook"
+    api = Api(node)
+    path = "/topics/t/groups/g/webhook"
     await api.post(path, url=URL, headers={"A": "1"})
     await api.send("PATCH", path, json={"headers": HEADERS})
     await api.post(f"{path}/rotate", secret=SECRET)
     call = await call_of(db, net)
-    assert (call.headers["x-api-key"], call.is_signed_with(SECRET)) == ("private-key", True)
+    assert call.headers["x-api-key"] == "private-key"
+    assert call.is_signed_with(SECRET) is True
     assert (await api.get(path))["header_names"] == ["authorization", "x-api-key"]
 
 
@@ -135,7 +139,8 @@ async def test_a_restored_webhook_waits_for_its_secret_and_its_headers(clock):
             await db.webhooks.update("t", "g", headers=HEADERS)
             await net.receiver.until(1, within_s=1)
             [call] = net.receiver.calls
-            assert (call.headers["x-api-key"], call.is_signed_with(SECRET)) == ("private-key", True)
+            assert call.headers["x-api-key"] == "private-key"
+            assert call.is_signed_with(SECRET) is True
 
 
 async def test_before_an_upgrade_is_finalized_only_the_old_format_is_written(clock):
@@ -151,4 +156,5 @@ async def test_before_an_upgrade_is_finalized_only_the_old_format_is_written(clo
             with pytest.raises(Conflict, match="feature level 3"):
                 await db.webhooks.update("t", "g", headers=HEADERS)
         record = node.node.mode.metadata.view.webhooks["t", "g"]
-        assert (len(msgspec.msgpack.decode(record.definition)), len(record.keys)) == (6, 64)
+        assert len(msgspec.msgpack.decode(record.definition)) == 6
+        assert len(record.keys) == 64

@@ -12,13 +12,35 @@ from tests.support.webhooks import ADDRESS, URL, Internet, hooked, problems, pub
 
 PUBLIC = ["93.184.216.34", "2606:2800:220:1::1", "64:ff9b::5db8:d822"]
 PRIVATE = [
-    *("127.0.0.1", "10.1.2.3", "172.16.0.1", "192.168.0.1", "100.64.0.1", "192.0.0.9", "240.0.0.1"),
-    *("::1", "fd00::1", "fec0::1", "2001::1", "::10.1.2.3", "64:ff9b:1::a01:203"),
-    *("::ffff:10.1.2.3", "64:ff9b::10.1.2.3", "2002:a01:203::1"),
+    "127.0.0.1",
+    "10.1.2.3",
+    "172.16.0.1",
+    "192.168.0.1",
+    "100.64.0.1",
+    "192.0.0.9",
+    "240.0.0.1",
+    "::1",
+    "fd00::1",
+    "fec0::1",
+    "2001::1",
+    "::10.1.2.3",
+    "64:ff9b:1::a01:203",
+    "::ffff:10.1.2.3",
+    "64:ff9b::10.1.2.3",
+    "2002:a01:203::1",
 ]
 NEVER = [
-    *("169.254.1.1", "fe80::1", "fe80::1%2", "::ffff:169.254.1.1", "64:ff9b::169.254.1.1"),
-    *("0.0.0.0", "::", "224.0.0.1", "ff0e::1", "100.100.100.200", "fd00:ec2::254"),
+    "169.254.1.1",
+    "fe80::1",
+    "fe80::1%2",
+    "::ffff:169.254.1.1",
+    "64:ff9b::169.254.1.1",
+    "0.0.0.0",
+    "::",
+    "224.0.0.1",
+    "ff0e::1",
+    "100.100.100.200",
+    "fd00:ec2::254",
     "2002:a9fe:101::1",
 ]
 
@@ -101,7 +123,8 @@ async def test_a_refused_webhook_leaves_nothing_behind(clock, settings, url, tex
             await db.webhooks.create("t", "g", url)
         with pytest.raises(NotFound):
             await db.webhooks.get("t", "g")
-        assert (await db.groups("t"), net.dialled) == ([], [])
+        assert await db.groups("t") == []
+        assert net.dialled == []
 
 
 async def test_an_update_is_checked_too(db):

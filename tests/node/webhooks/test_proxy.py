@@ -31,16 +31,16 @@ async def test_http_is_forwarded_and_the_name_is_left_to_the_proxy(clock):
         await publish(db, 1)
         await net.receiver.until(1, within_s=1)
         [call] = net.receiver.calls
-        assert (call.target, call.headers["host"]) == (URL + "?a=1", "app.example")
-        assert (call.headers["proxy-authorization"], net.dialled) == (
-            LOGIN.decode(),
-            [PROXY_ADDRESS],
-        )
+        assert call.target == URL + "?a=1"
+        assert call.headers["host"] == "app.example"
+        assert call.headers["proxy-authorization"] == LOGIN.decode()
+        assert net.dialled == [PROXY_ADDRESS]
 
 
 @pytest.mark.parametrize(("name", "error"), [("app.example", ""), ("proxy.example", "mismatch")])
 async def test_https_is_tunnelled_and_verified_against_the_endpoint(clock, tmp_path, name, error):
-    pki, context = Pki(tmp_path, name), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    pki = Pki(tmp_path, name)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pki.cert, pki.key)
     asked = set()
 

@@ -32,7 +32,8 @@ async def test_an_event_is_posted_when_it_is_due_and_signed(node, db, net):
     await net.receiver.until(1)
     (call,) = net.receiver.calls
     assert 0 <= call.at_ms - due_ms <= 2
-    assert (call.target, json.loads(call.body)) == ("/due?a=1", {"id": 7})
+    assert call.target == "/due?a=1"
+    assert json.loads(call.body) == {"id": 7}
     assert call.headers.items() >= {
         ("host", "app.example"),
         ("content-type", "application/json"),
@@ -64,7 +65,8 @@ async def test_any_payload_arrives_unchanged(db, net, payload, meta, content_typ
     await db.publish("t", payload, meta=meta)
     await net.receiver.until(1)
     (call,) = net.receiver.calls
-    assert (call.body, call.headers["content-type"]) == (payload, content_type)
+    assert call.body == payload
+    assert call.headers["content-type"] == content_type
     assert call.is_signed_with(issued.secret)
 
 
@@ -78,7 +80,8 @@ async def test_users_text_stays_inside_its_header(clock):
         headers = net.receiver.calls[0].headers
         assert unquote(headers["chronos-message-id"]) == unquote(headers["chronos-key"]) == text
         assert json.loads(headers["chronos-meta"]) == meta | {"raw": {"base64": "/w=="}}
-        assert (headers["host"], headers["traceparent"]) == ("app.example", "00-ab")
+        assert headers["host"] == "app.example"
+        assert headers["traceparent"] == "00-ab"
         assert "x-added" not in headers
         assert all(value.isascii() and value.isprintable() for value in headers.values())
 
@@ -173,7 +176,8 @@ async def test_a_response_is_bounded_and_never_shown(clock, caplog, response, er
         await publish(db, 1)
         await trio.sleep(2.1)
         status = (await db.webhooks.get("t", "g")).status
-        assert (status.delivered, status.last_error) == (not error or "was acked" in error, error)
+        assert status.delivered == (not error or "was acked" in error)
+        assert status.last_error == error
         assert "private" not in caplog.text
 
 
@@ -186,7 +190,8 @@ async def test_a_response_is_bounded_and_never_shown(clock, caplog, response, er
     ],
 )
 async def test_the_certificate_is_verified_against_the_name(clock, tmp_path, name, trusted, error):
-    pki, context = Pki(tmp_path / "a", name), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    pki = Pki(tmp_path / "a", name)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pki.cert, pki.key)
     ca = pki.ca if trusted else Pki(tmp_path / "b").ca
     origins = ORIGINS.read("https://app.example")
@@ -212,7 +217,8 @@ async def test_the_certificate_is_verified_against_the_name(clock, tmp_path, nam
     ],
 )
 async def test_a_tls_failure_names_its_cause_and_uses_no_attempt(clock, tmp_path, fault, error):
-    pki, context = Pki(tmp_path, "app.example"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    pki = Pki(tmp_path, "app.example")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pki.cert, pki.key)
     context.load_verify_locations(pki.ca)
     context.verify_mode = ssl.CERT_REQUIRED
@@ -259,7 +265,9 @@ async def test_bytes_after_a_response_answer_no_other_request(db, net, caplog, r
             await stream.send_all(later)
     assert [call.id for call in net.receiver.calls] == ["a0", "b0", "c0"]
     status = (await db.webhooks.get("t", "g")).status
-    assert (status.delivered, status.failed, net.receiver.connections) == (3, 0, 3)
+    assert status.delivered == 3
+    assert status.failed == 0
+    assert net.receiver.connections == 3
     assert caplog.text.count("bytes outside its responses") == 1
 
 
@@ -275,7 +283,8 @@ async def test_a_streamed_2xx_is_read_to_its_end_before_the_ack(db, net):
     await stream.send_all(b"0\r\n\r\n")
     await trio.sleep(0.1)
     status = (await db.webhooks.get("t", "g")).status
-    assert ((await db.group("t", "g")).lag, status.last_error) == (0, "")
+    assert (await db.group("t", "g")).lag == 0
+    assert status.last_error == ""
 
 
 async def test_an_endless_body_has_a_limit(clock, monkeypatch):
@@ -304,7 +313,8 @@ def limited(refusal):
 
 @pytest.mark.parametrize("first", [204, 400, 500, 503])
 async def test_an_endpoint_that_takes_large_headers_always_gets_them_all(clock, first):
-    meta, statuses = {"to": "x" * 9000}, iter([first, 204])
+    meta = {"to": "x" * 9000}
+    statuses = iter([first, 204])
     async with hooked(clock) as (_, db, net):
         net.receiver.respond = lambda _: next(statuses)
         await db.webhooks.create("t", "g", URL)
@@ -325,12 +335,11 @@ async def test_the_largest_headers_are_left_out_once_their_size_is_refused(clock
         await net.receiver.until(1)
         headers = net.receiver.calls[-1].headers
         status = (await db.webhooks.get("t", "g")).status
-        assert (headers["chronos-attempt"], status.failed) == ("1", 0)
+        assert headers["chronos-attempt"] == "1"
+        assert status.failed == 0
         assert "without its largest headers" in status.last_error
         assert status.last_error in caplog.text
-        assert (json.loads(headers["chronos-meta"]), headers["chronos-meta-omitted"]) == (
-            small,
-            "2",
-        )
+        assert json.loads(headers["chronos-meta"]) == small
+        assert headers["chronos-meta-omitted"] == "2"
         assert "tracestate" not in headers
         assert sum(len(name) + len(value) + 4 for name, value in headers.items()) < 7500

@@ -40,7 +40,8 @@ SURPLUS = [
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("seed", soak_after(5, range(30)))
 async def test_no_event_is_acked_without_a_2xx_to_its_own_request(clock, seed):
-    rng, accepted = Random(seed), set()
+    rng = Random(seed)
+    accepted = set()
     ways = WAYS + [SURPLUS[seed % len(SURPLUS)]] * 3
 
     async def serve(stream):

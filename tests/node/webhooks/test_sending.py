@@ -34,8 +34,10 @@ async def test_a_rejected_event_is_retried_and_ends_as_a_dead_letter(db, net):
     await publish(db, 2)
     await trio.sleep(20)
     first, second = gaps_s([call for call in net.receiver.calls if call.id == "e0"])
-    assert (4 <= first <= 5.1, 8 <= second <= 10.1) == (True, True)
-    assert (await letters(db), net.receiver.accepted) == ({"e0": "HTTP 500"}, ["e1"])
+    assert 4 <= first <= 5.1
+    assert 8 <= second <= 10.1
+    assert await letters(db) == {"e0": "HTTP 500"}
+    assert net.receiver.accepted == ["e1"]
     net.receiver.respond = lambda _: 200
     await db.dlq.retry("t")
     await net.receiver.until(2, within_s=1)
@@ -47,7 +49,9 @@ async def test_retries_span_days_unless_the_topic_says_otherwise(db):
     assert 3 < sum(delays) / 86_400_000 < 4
     await db.create_topic("u", max_attempts=2, backoff_ms=10)
     one = (await db.webhooks.create("u", "g", URL, backoff_max=1)).webhook
-    assert (one.max_attempts, one.backoff_ms, one.backoff_max_ms) == (2, 10, 1000)
+    assert one.max_attempts == 2
+    assert one.backoff_ms == 10
+    assert one.backoff_max_ms == 1000
 
 
 @pytest.mark.parametrize(
@@ -64,18 +68,22 @@ async def test_a_ten_minute_outage_is_probed_and_makes_no_dead_letter(db, net, o
     receiver.respond = after(31, 500) if outage == "hangs" else after(0.1, outage)
     await publish(db, 100)
     await trio.sleep(100)
-    early, probes = len(receiver.calls), (await db.webhooks.get("t", "g")).status.failed
+    early = len(receiver.calls)
+    probes = (await db.webhooks.get("t", "g")).status.failed
     await trio.sleep(500)
     status = (await db.webhooks.get("t", "g")).status
-    assert (status.state, list(await problems(db))) == ("down", ["webhook_down"])
+    assert status.state == "down"
+    assert list(await problems(db)) == ["webhook_down"]
     assert 5 < status.failed - probes < (200 if isinstance(outage, int) else 20)
     assert all(call.concurrent == 1 for call in receiver.calls[early:])
 
-    net.servers[ADDRESS], net.names["app.example"] = receiver.serve, [ADDRESS]
+    net.servers[ADDRESS] = receiver.serve
+    net.names["app.example"] = [ADDRESS]
     receiver.respond = after(0.1)
     await receiver.until(40, within_s=65)
     await receiver.until(101, within_s=300)
-    assert (await letters(db), await problems(db)) == ({}, {})
+    assert await letters(db) == {}
+    assert await problems(db) == {}
     assert (await db.webhooks.get("t", "g")).status.state == "active"
 
 
@@ -88,7 +96,8 @@ async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status,
         return status if call.concurrent > capacity else 200
 
     async with hooked(clock) as (_, db, net):
-        net.receiver.respond, capacity = respond, 4
+        net.receiver.respond = respond
+        capacity = 4
         await publish(db, 300)
         await db.webhooks.create("t", "g", URL)
         await net.receiver.until(100)
@@ -156,7 +165,9 @@ async def test_gone_pauses_the_group_and_keeps_its_events(node, db, net):
     await net.receiver.until(3, within_s=1)
     await db.pause_group("t", "g", reason="deploy")
     status = (await db.webhooks.get("t", "g")).status
-    assert (status.state, status.detail, await problems(db)) == ("paused", "deploy", {})
+    assert status.state == "paused"
+    assert status.detail == "deploy"
+    assert await problems(db) == {}
 
 
 async def test_an_event_that_hangs_its_receiver_ends_as_a_dead_letter(db, net):
@@ -181,7 +192,8 @@ async def test_probes_get_past_events_that_always_fail(clock):
 async def test_one_hung_endpoint_delays_no_other_group(db, net):
     hung = Receiver()
     hung.respond = hang
-    net.names["hung.example"], net.servers["192.0.2.2"] = ["192.0.2.2"], hung.serve
+    net.names["hung.example"] = ["192.0.2.2"]
+    net.servers["192.0.2.2"] = hung.serve
     await db.webhooks.create("t", "hung", "http://hung.example/", concurrency=20)
     await db.webhooks.create("t", "g", URL)
     for n in range(40):
@@ -196,7 +208,8 @@ async def test_a_slow_call_outlasts_its_lease(db, net):
     await db.webhooks.create("t", "g", URL, timeout="1m")
     await publish(db, 1)
     await trio.sleep(60)
-    assert (net.receiver.accepted, len(net.receiver.calls)) == (["e0"], 1)
+    assert net.receiver.accepted == ["e0"]
+    assert len(net.receiver.calls) == 1
 
 
 async def test_a_keyed_webhook_keeps_each_keys_order_through_failures(db, net):
@@ -298,7 +311,8 @@ async def test_a_stopping_node_finishes_a_call_or_returns_its_event(node, db, ne
     await trio.sleep(0.1)
     await node.restart()
     await trio.sleep(30)
-    assert (len(net.receiver.calls), await letters(db)) == (calls, {})
+    assert len(net.receiver.calls) == calls
+    assert await letters(db) == {}
     assert (await db.group("t", "g")).lag == 0
 
 

@@ -54,7 +54,8 @@ async def test_ready_needs_all_workers_and_lists_those_that_fail() -> None:
     )
     them = [worker("a"), worker("b"), worker("c"), worker("d", serves=False)]
     status, _, body = await pages(network, *them).respond("/ready", Credentials())
-    assert (status, body) == (503, b"b: NO LEASE\nc: NO ANSWER\nd: DOWN\n")
+    assert status == 503
+    assert body == b"b: NO LEASE\nc: NO ANSWER\nd: DOWN\n"
 
 
 async def test_metrics_include_reachable_workers_and_mark_the_rest_down() -> None:

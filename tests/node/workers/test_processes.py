@@ -196,8 +196,12 @@ async def test_workers_start_on_the_ipv6_wildcard_address(tmp_path: Path) -> Non
     first = free_ports(3)[0]
     async with Workers(tmp_path) as workers:
         workers.options = (
-            *("--workers", "2", "--workers-port", str(first), "--peer-listen", workers.peers),
-            *("--advertise", f"[::1]:{first}", "--http", "off", "--insecure-i-know"),
+            *("--workers", "2"),
+            *("--workers-port", str(first)),
+            *("--peer-listen", workers.peers),
+            *("--advertise", f"[::1]:{first}"),
+            *("--http", "off"),
+            "--insecure-i-know",
         )
         workers.address = f"[::]:{first}"
         await workers.start()

@@ -9,7 +9,8 @@ from pathlib import Path
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
 NO_CONTENT = b"HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n"
-PIECES, PIECE_S = 6, 0.25
+PIECES = 6
+PIECE_S = 0.25
 
 
 def finish(header):

@@ -67,7 +67,8 @@ class Confluent(Client):
             return [(record.offset(), int(record.value()), now_ms()) for record in records]
 
     def delete(self):
-        admin, name = confluent_kafka.admin.AdminClient(self.config), self.name
+        admin = confluent_kafka.admin.AdminClient(self.config)
+        name = self.name
         assert name in [group.group_id for group in admin.list_consumer_groups().result().valid]
         assert admin.describe_consumer_groups([name])[name].result().state.name == "EMPTY"
         topic = confluent_kafka.admin.ConfigResource("topic", name)

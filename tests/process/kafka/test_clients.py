@@ -57,10 +57,14 @@ async def scenario(name, bootstrap, db):
 
         await call("schedule", [-1000])
         [group] = await db.groups(name)
-        assert (group.name, group.mode, group.members, group.lag) == (name, "kafka", 0, 1)
+        assert group.name == name
+        assert group.mode == "kafka"
+        assert group.members == 0
+        assert group.lag == 1
         await db.publish(name, b"1")
         native, (offset, last_ms, _) = sorted(await call("consume", 2), key=lambda one: one[1])
-        assert (native[1], offset) == (1, 4), name
+        assert native[1] == 1, name
+        assert offset == 4, name
         stored = [int(event.payload) async for event in db.replay(name)]
         assert sorted(stored) == sorted([1, last_ms, *due_ms]), name
         await call("delete")

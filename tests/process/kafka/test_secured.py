@@ -61,7 +61,8 @@ def use(db, address, pki):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated")  # In kafka-python.
 async def test_tokens_certificates_and_codecs(tmp_path):
-    pki, address = Pki(tmp_path / "pki"), f"127.0.0.1:{free_port()}"
+    pki = Pki(tmp_path / "pki")
+    address = f"127.0.0.1:{free_port()}"
 
     def run():
         with sync.connect(node.address, tls=pki.ca, token=pki.token) as db:

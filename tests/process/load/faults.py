@@ -93,7 +93,8 @@ async def _pause(stage: Stage) -> None:
 
 async def _cut_power(stage: Stage) -> None:
     """Kill the node and discard its unsynced data (root, ext4)."""
-    name, ext4 = stage.victim(), stage.cluster.ext4
+    name = stage.victim()
+    ext4 = stage.cluster.ext4
     node = stage.process(name)
     # Linux can report success for an fdatasync that the shutdown interrupted, although its data
     # is lost. So resume the node only if no call was in progress.
@@ -120,7 +121,8 @@ def _finish_commit(root: Path) -> None:
 
 async def _slow_disk(stage: Stage) -> None:
     """Delay every fsync by up to 400 ms (cc)."""
-    name, delay = stage.victim(), stage.cluster.sync_delay
+    name = stage.victim()
+    delay = stage.cluster.sync_delay
     assert delay is not None
     delay.set(name, stage.rng.choice((0.02, 0.1, 0.4)))
     await trio.sleep(stage.rng.uniform(0.5, 4))
@@ -138,7 +140,8 @@ async def _crawl_disk(stage: Stage) -> None:
 
 
 async def _sicken_leader(stage: Stage, sync_s: float) -> None:
-    cluster, delay = stage.cluster, stage.cluster.sync_delay
+    cluster = stage.cluster
+    delay = stage.cluster.sync_delay
     assert delay is not None
     delay.set(name := stage.leader, sync_s)
     began_s = trio.current_time()
@@ -234,7 +237,8 @@ def _last_segments(data_dir: DataDir) -> list[Path]:
 async def _leaders(stage: Stage) -> tuple[list[str], list[int]]:
     """Return the leaders of the metadata and of the partitions, and the partitions' epochs."""
     async with connect(stage.cluster.servers, **stage.cluster.credentials) as db:
-        status, partitions = await db.cluster.status(), await db.cluster.topic(TOPIC)
+        status = await db.cluster.status()
+        partitions = await db.cluster.topic(TOPIC)
     return [status.leader, *(one.leader for one in partitions)], [one.epoch for one in partitions]
 
 
@@ -263,7 +267,8 @@ async def _at_rest(stage: Stage) -> None:
 
 async def _fail_sync(stage: Stage) -> None:
     """Fail a node's fdatasyncs; it must exit with 1 (cc)."""
-    name, faults = stage.victim(), stage.cluster.sync_delay
+    name = stage.victim()
+    faults = stage.cluster.sync_delay
     assert faults is not None
     for kind in ("async", "fdatasync"):
         faults.fail(name, kind, errno.EIO)
@@ -277,7 +282,8 @@ async def _fail_sync(stage: Stage) -> None:
 
 async def _step_clock(stage: Stage) -> None:
     """Step the wall clock by up to 5 s, and back (libfaketime)."""
-    rng, clock = stage.rng, stage.cluster.clock
+    rng = stage.rng
+    clock = stage.cluster.clock
     for to_ms in (rng.choice((-1, 1)) * rng.choice((50, 700, 5000)), 0):
         stage.world.recorder.saw("clock", {"step_ms": to_ms - clock.offset_ms})
         clock.set(to_ms)
@@ -293,7 +299,8 @@ async def _drop_packets(stage: Stage) -> None:
 
 
 async def _isolate(stage: Stage, *, into: bool, out: bool) -> None:
-    cables, victim = stage.cluster.cables, stage.victim()
+    cables = stage.cluster.cables
+    victim = stage.victim()
     assert cables is not None
     for other in stage.cluster.nodes.keys() - {victim}:
         if into:
@@ -309,7 +316,8 @@ async def _replace(stage: Stage) -> None:
     cluster = stage.cluster
     # An earlier replacement may still be copying, and two lost disks may lose events.
     await _in_sync(stage)
-    gone, new = stage.victim(), f"n{max(int(name[1:]) for name in cluster.nodes) + 1}"
+    gone = stage.victim()
+    new = f"n{max(int(name[1:]) for name in cluster.nodes) + 1}"
     await stage.crash(gone, how="lost with its disk")
     shutil.rmtree(stage.process(gone).data_dir)
     await cluster.replace(gone, new)
@@ -319,7 +327,8 @@ async def _replace(stage: Stage) -> None:
 async def _damage_journal(stage: Stage) -> None:
     """kill -9 a node, and corrupt, cut, roll back or delete its journal."""
     await _in_sync(stage)  # Only one disk at a time may be bad.
-    name, rng = stage.victim(), stage.rng
+    name = stage.victim()
+    rng = stage.rng
     journal = Path(DataDir(str(stage.process(name).data_dir)).journal)
     copy = _copy_of(journal)
     await trio.sleep(0.5)

@@ -58,11 +58,15 @@ class Plan:
         """The nodes' flags: segments roll, checkpoints run and retries end between faults."""
         checkpoint_ms = round(1000 * min(2, max(0.1, self.every_s / 3)))
         return (
-            *("--http", "off", "--checkpoint-interval", f"{checkpoint_ms}ms"),
+            *("--http", "off"),
+            *("--checkpoint-interval", f"{checkpoint_ms}ms"),
             *("--segment-bytes", "1MB" if self.rate < 1000 else "32MB"),
-            *("--ack-timeout", "2s", "--backoff", "100ms", "--backoff-max", "1s"),
+            *("--ack-timeout", "2s"),
+            *("--backoff", "100ms"),
+            *("--backoff-max", "1s"),
             *(("--async-fsync",) if self.varies_fsync and self.seed % 2 else ()),
-            *("--max-attempts", str(SETTINGS["max_attempts"]), *self.node_options),
+            *("--max-attempts", str(SETTINGS["max_attempts"])),
+            *self.node_options,
         )
 
     @property
@@ -93,7 +97,8 @@ class Result:
     @property
     def excesses(self) -> list[str]:
         """The resource limits that the nodes exceeded."""
-        found, nodes = [], self.plan.nodes
+        found = []
+        nodes = self.plan.nodes
         if nodes == 1 and self.memory_mib["n1"][0] > _MEMORY_MIB_MAX:
             found.append(f"the node took over {_MEMORY_MIB_MAX} MiB of memory")
         allowed = _DISK_BYTES_FIXED + _DISK_BYTES_PER_EVENT * self.counts.get("published", 0)

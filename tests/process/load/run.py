@@ -85,7 +85,8 @@ class Load:
         self._publishers: list[work.Publisher] = []
 
     def _nodes(self, directory: Path) -> Cluster:
-        plan, home = self._plan, directory / "nodes"
+        plan = self._plan
+        home = directory / "nodes"
         options = plan.options + (("--erasure-delay", "1s") if plan.keys else ())
         options += self._endpoint.options if self._endpoint else ()
         if self._alone:
@@ -113,7 +114,8 @@ class Load:
             dump_cluster(recorder, holders)
 
     async def _live(self) -> None:
-        world, plan = self.world, self._plan
+        world = self.world
+        plan = self._plan
         async with self.cluster.running(f"n{n + 1}" for n in range(plan.nodes)):
             async with world.client("admin") as db:
                 await db.create_topic(TOPIC, PARTITIONS, **plan.topic_settings)
@@ -147,8 +149,10 @@ class Load:
                 await trio.sleep(_POLL_S)
 
     async def _work(self) -> None:
-        world, rate = self.world, self._plan.rate
-        hasty, singles = rate * 0.2, min(rate * 0.05, _SINGLES_PER_S)
+        world = self.world
+        rate = self._plan.rate
+        hasty = rate * 0.2
+        singles = min(rate * 0.05, _SINGLES_PER_S)
         batches = rate - hasty - singles
         # About one batch per fault or more, so that faults interrupt them.
         batch_s = min(0.5, self._plan.every_s / 4)
@@ -174,7 +178,8 @@ class Load:
 
     async def disturb(self) -> None:
         """Inject the faults. The load ends when this returns."""
-        plan, rng = self._plan, self.stage.rng
+        plan = self._plan
+        rng = self.stage.rng
         until_s = trio.current_time() + plan.seconds
         weights = [FAULTS[name].weight for name in plan.faults]
         # Inject each kind once before choosing at random, so that short runs cover most of them.
@@ -196,7 +201,8 @@ class Load:
 
     async def _rest(self, seconds: float) -> None:
         """Leave the nodes alone. They must keep running, and the steady group must be punctual."""
-        saw, until_s = self.world.recorder.saw, trio.current_time() + seconds
+        saw = self.world.recorder.saw
+        until_s = trio.current_time() + seconds
         if self._alone and seconds > _RESUME_S:
             await trio.sleep(_RESUME_S)
             healthy = {"topic": TOPIC, "group": STEADY, "bound_ms": _LATENESS_MS_MAX}
@@ -210,7 +216,8 @@ class Load:
 
     async def _strike(self, name: str) -> None:
         """Inject one fault, end it, and wait for a publish to succeed."""
-        world, prepare = self.world, FAULTS[name].prepare
+        world = self.world
+        prepare = FAULTS[name].prepare
         if prepare is not None and not self._alone:
             await prepare(self.stage)
         world.recorder.saw("fault", {"what": name, "on": True})

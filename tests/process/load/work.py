@@ -94,7 +94,8 @@ class Publisher:
         await trio.sleep_until(self._next_s)
 
     def _event(self) -> Event:
-        rng, number = self._rng, next(self._serial)
+        rng = self._rng
+        number = next(self._serial)
         due_ms = due_time(rng, self._world.horizon_ms)
         poison = POISON if rng.random() < self._poison else b""
         return Event(
@@ -142,7 +143,8 @@ class Repeater:
 
     async def step(self, db: Recorded) -> None:
         """Publish a few duplicates or one conflicting event."""
-        rng, pool = self._rng, self._world.pool
+        rng = self._rng
+        pool = self._world.pool
         await trio.sleep(rng.uniform(0, 0.4))
         if not pool:
             return
@@ -167,7 +169,8 @@ class Changer:
 
     async def step(self, db: Recorded) -> None:
         """Perform one random change or query."""
-        rng, pool = self._rng, self._world.pool
+        rng = self._rng
+        pool = self._world.pool
         await trio.sleep(rng.uniform(0, 0.1))
         if not pool:
             return

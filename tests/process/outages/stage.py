@@ -90,7 +90,8 @@ class _Nodes(Cluster):
             *super()._node_options(node),
             *("--advertise", native.address),
             *("--http", f"127.0.0.1:{http.target}"),
-            *("--kafka-listen", f"127.0.0.1:{kafka.target}", "--kafka-advertise", kafka.address),
+            *("--kafka-listen", f"127.0.0.1:{kafka.target}"),
+            *("--kafka-advertise", kafka.address),
         )
 
 

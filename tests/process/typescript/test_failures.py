@@ -34,7 +34,9 @@ class Fleet:
 
     def __init__(self, nursery, built, topic):
         self.processes = []
-        self._nursery, self._topic, self._log = nursery, topic, built / f"{topic}.log"
+        self._nursery = nursery
+        self._topic = topic
+        self._log = built / f"{topic}.log"
         self._program = built / "test/programs/worker.js"
         self._log.touch()
 
@@ -92,7 +94,8 @@ async def kill_during_jobs(cluster, victim, fleet, built, jobs):
 @needs_node
 @pytest.mark.soak
 async def test_all_jobs_finish_and_none_early_while_leaders_and_workers_are_killed(tmp_path):
-    built, cluster = await build(tmp_path / "built"), HttpCluster(tmp_path / "cluster")
+    built = await build(tmp_path / "built")
+    cluster = HttpCluster(tmp_path / "cluster")
     async with (
         cluster.running(),
         connect(cluster.servers, timeout=60) as db,
@@ -106,7 +109,8 @@ async def test_all_jobs_finish_and_none_early_while_leaders_and_workers_are_kill
             assert len(set(await cluster.leaders("jobs"))) > 1
             [before] = await db.cluster.topic("long")
             victims = sorted(FOUNDERS, key=before.leader.__eq__)
-            fleet, patient = Fleet(nursery, built, "jobs"), Fleet(nursery, built, "long")
+            fleet = Fleet(nursery, built, "jobs")
+            patient = Fleet(nursery, built, "long")
             await fleet.add(cluster.urls(victims[-1]))
             for name in victims[:2]:  # The second would take over the job if its lease ended.
                 await patient.add(cluster.urls(name))

@@ -51,7 +51,10 @@ async def test_the_packages_tests_pass_on_real_nodes(tmp_path):
             await db.auth.create_user("app", certificate="app")
         tests = sorted((await build(tmp_path / "built")).glob("test/*.test.js"))
         said = await tool(
-            *("node", "--test", "--test-reporter=tap", "--test-concurrency=4", *tests),
+            "node",
+            *("--test", "--test-reporter=tap"),
+            "--test-concurrency=4",
+            *tests,
             CHRONOS_TEST_URL=f"http://{plain.http}",
             CHRONOS_TEST_SECURE_URL=f"https://{secure.http}",
             CHRONOS_TEST_NATIVE=plain.address,
@@ -63,7 +66,8 @@ async def test_the_packages_tests_pass_on_real_nodes(tmp_path):
 
 async def install(tmp_path):
     """Pack a copy of the package, and install that in an empty project."""
-    source, project = tmp_path / "source", tmp_path / "project"
+    source = tmp_path / "source"
+    project = tmp_path / "project"
     shutil.copytree(PACKAGE, source, ignore=shutil.ignore_patterns("node_modules", "dist"))
     (source / "node_modules").symlink_to(MODULES)
     await tool("npm", "pack", "--silent", "--pack-destination", tmp_path, cwd=source)

@@ -73,7 +73,8 @@ class Case:
         """Resolve the message id of request `i` in each log of its topic, as of that request."""
         times = (int(rows[name][i]) for name in ("t_call", "t_ret", "wall_ret"))
         t_call, t_ret, wall_ret = times
-        topic, found = int(rows["topic"][i]), []
+        topic = int(rows["topic"][i])
+        found = []
         for log in self.logs.values():
             if self.tables.log_topic(log.number) == topic:
                 least, most = self.brackets[log.number].reach(t_call, t_ret, wall_ret)

@@ -37,7 +37,8 @@ class _Period:
 
 
 def check_controls(case: Case, verdict: Verdict) -> None:
-    tables, delivered = case.tables, case.tables.delivered.all()
+    tables = case.tables
+    delivered = case.tables.delivered.all()
     for period in _periods(case):
         rows = delivered.where(
             (case.topics(delivered) == tables.topics.number(period.topic))
@@ -79,14 +80,17 @@ def _periods(case: Case) -> Iterator[_Period]:
             may_lag = is_cluster and any(one.t_ns < change.t_ret for one in faults)
             start_ms = change.wall_ret + tables.slack_ms() + _CUT_OFF_MS * may_lag
             end_ms = read.call.wall_ms - tables.slack_ms()
-            topic, group = read.args["topic"], read.args["group"]
+            topic = read.args["topic"]
+            group = read.args["group"]
             if start_ms < end_ms and group == change.args["group"]:
                 yield _Period(topic, group, read.ret, start_ms, end_ms, change.line)
 
 
 def _check_rate(case: Case, period: _Period, rows: Rows, verdict: Verdict) -> None:
     """Check every interval between two deliveries against the rate and the bursts."""
-    tables, rate, slack_ms = case.tables, period.controls["rate"], case.tables.slack_ms()
+    tables = case.tables
+    rate = period.controls["rate"]
+    slack_ms = case.tables.slack_ms()
     epochs_ms = tables.epochs["ts"][tables.epochs["log"] == tables.log(period.topic, 0)]
     keepers = 1 + ((epochs_ms > period.start_ms - 2 * slack_ms) & (epochs_ms < period.end_ms)).sum()
     nodes = len(case.logs_of(period.topic)) if len(tables.traced.all()) else 1
@@ -162,14 +166,19 @@ def _check_turns(case: Case, rows: Rows, verdict: Verdict) -> None:
 
     Other members and expiry use turns that the history does not show.
     """
-    tables, number, group = case.tables, int(rows["log"][0]), int(rows["group"][0])
-    log, name = case.logs.get(number), tables.groups.all[group]
+    tables = case.tables
+    number = int(rows["log"][0])
+    group = int(rows["group"][0])
+    log = case.logs.get(number)
+    name = tables.groups.all[group]
     joins = [one for one in tables.asked("join") if one.args["group"] == name]
     is_alone = len({one.call.proc.rpartition(".")[0] for one in joins}) == 1
     if log is None or not is_alone or (log.events.expires != NONE).any():
         return
-    first, slack_ms = first_times(rows), tables.slack_ms()
-    sent_ms, keys = first["sent_ms"], first["key"]
+    first = first_times(rows)
+    slack_ms = tables.slack_ms()
+    sent_ms = first["sent_ms"]
+    keys = first["key"]
     fired_ms = fire_times(log, first["position"])
     since_ms = np.where(fired_ms > 0, fired_ms + _LOOK_AHEAD_MS, sent_ms)
     for key in np.unique(keys):

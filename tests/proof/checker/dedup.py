@@ -87,7 +87,8 @@ def _check_answers(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 def _may_change(case: Case, rows: Rows, i: int) -> bool:
     """Return whether the id in row `i` may have a different offset than in the previous row."""
-    number, offset = int(rows["log"][i]), int(rows["offset"][i])
+    number = int(rows["log"][i])
+    offset = int(rows["offset"][i])
     log = case.logs.get(number)
     if log is None or offset < log.first_offset:
         # The first event's publish time is known only if its response reported it as new.
@@ -107,7 +108,8 @@ def _check_duplicates(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 
 def _check_log_duplicates(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
-    events, at = log.events, log.events.at(rows["offset"])
+    events = log.events
+    at = log.events.at(rows["offset"])
     free = (rows["due"] == NONE) | (rows["relative"] != 0) | (events.relative[at] != 0)
     differs = (events.content[at] != rows["content"]) & (events.id[at] == rows["id"])
     differs |= ~free & (events.due[at] != rows["due"])

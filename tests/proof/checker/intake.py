@@ -21,7 +21,8 @@ def read_tables(lines: Iterable[Line]) -> Tables:
     open_calls: dict[int, tuple[int, Line]] = {}
     for number, line in enumerate(lines, 1):
         tables.lines = number
-        tables.end_t_ns, tables.end_wall_ms = line.t_ns, line.wall_ms
+        tables.end_t_ns = line.t_ns
+        tables.end_wall_ms = line.wall_ms
         if number == 1:
             tables.begin = line.t_ns, line.wall_ms
         if line.args is not None:
@@ -92,7 +93,8 @@ def _asked(operation: Operation, rows: int) -> dict[str, Any]:
 
 
 def _publish(tables: Tables, operation: Operation) -> None:
-    args, ret = operation.args, operation.ret
+    args = operation.args
+    ret = operation.ret
     rows = len(args["id"])
     base = tables.log(args["topic"], 0)
     error = operation.answer.error if operation.answer else ""
@@ -129,7 +131,8 @@ def _change(tables: Tables, operation: Operation) -> None:
 
 
 def _get(tables: Tables, operation: Operation) -> None:
-    args, ret = operation.args, operation.ret
+    args = operation.args
+    ret = operation.ret
     found = operation.ok and ret["state"] is not None
     tables.got.add(
         1,

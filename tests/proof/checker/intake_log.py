@@ -30,7 +30,8 @@ def take_log(tables: Tables, observation: Observation) -> None:
 
 def _publish(tables: Tables, observation: Observation, log: int) -> None:
     seen = observation.seen
-    first, rows = seen["first"], len(seen["id"])
+    first = seen["first"]
+    rows = len(seen["id"])
     _occurrences(tables, observation, log)
     tables.stored.add(
         rows,

@@ -8,7 +8,8 @@ from tests.proof.checker.tables import Observation, Tables
 def take_replica(tables: Tables, observation: Observation) -> None:
     """Load a chunk of a replica's records. The last chunk also has its start and end LSN."""
     seen = observation.seen
-    log, node = tables.log(seen["topic"], seen["partition"]), tables.procs.number(seen["node"])
+    log = tables.log(seen["topic"], seen["partition"])
+    node = tables.procs.number(seen["node"])
     tables.copied.add(
         len(seen["lsn"]),
         line=observation.line,

@@ -23,7 +23,8 @@ def _check_erasures(case: Case, verdict: Verdict) -> None:
     for listing in case.tables.seen("people"):
         listed = set(listing.seen["id"])
         for one in case.tables.seen("person"):
-            erasure, name = erased.get(one.seen["key"]), one.seen["id"]
+            erasure = erased.get(one.seen["key"])
+            name = one.seen["id"]
             if name in listed and erasure and erasure.line < listing.line:
                 text = f"{name} was read after its erasure"
                 verdict.violate("I25", text, (erasure.line, None), (listing.line, None))
@@ -68,7 +69,8 @@ def _check_posts(case: Case, verdict: Verdict) -> None:
 
 def _check_load(case: Case, loading: Observation, loaded: Observation, verdict: Verdict) -> None:
     """Check that a reader of a compacted topic ends with no value older than an acknowledged one."""
-    table, sent = loaded.seen["table"], case.tables.seen("setting")
+    table = loaded.seen["table"]
+    sent = case.tables.seen("setting")
     written = [one for one in case.tables.seen("set") if one.line < loading.line]
     deletable = {one.seen["key"] for one in sent if one.seen["deleted"]}
     # A slower reader may miss a tombstone, and so may any if clocks were set.

@@ -30,8 +30,10 @@ class Settled:
         """Mark ranges of positions as settled. The first record for a position wins."""
         positions, which = positions_of(runs["start"], runs["stop"])
         keep = (positions >= self.start) & (positions < self.start + len(self.ts))
-        at, which = positions[keep][::-1] - self.start, which[keep][::-1]
-        self.ts[at], self.line[at] = runs["ts"][which], runs["line"][which]
+        at = positions[keep][::-1] - self.start
+        which = which[keep][::-1]
+        self.ts[at] = runs["ts"][which]
+        self.line[at] = runs["line"][which]
         self.reason[at] = reasons[which]
 
 
@@ -171,7 +173,8 @@ class PartitionLog:
         return np.where(inside, self.offset_at[at], NONE)
 
     def _fire(self) -> None:
-        fired, events = self.parts.fired, self.events
+        fired = self.parts.fired
+        events = self.events
         known = events.holds(fired["offset"])
         inside = (fired["position"] >= self.first_position) & (
             fired["position"] < self.end_position
@@ -187,7 +190,9 @@ class PartitionLog:
         events.fired_due[at] = rows["due"]
 
     def _change(self) -> None:
-        events, cancelled, moved = self.events, self.parts.cancelled, self.parts.moved
+        events = self.events
+        cancelled = self.parts.cancelled
+        moved = self.parts.moved
         some = cancelled.where(events.holds(cancelled["offset"]))
         events.cancelled_line[events.at(some["offset"])] = some["line"]
         others = moved.where(events.holds(moved["offset"]))

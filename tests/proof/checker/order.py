@@ -26,7 +26,8 @@ def check_order(case: Case, verdict: Verdict) -> None:
     for rows in case.tables.delivered.all().by("log").values():
         _check_places(case, rows, verdict)
         for own in rows.by("group").values():
-            log_number, group = int(own["log"][0]), int(own["group"][0])
+            log_number = int(own["log"][0])
+            group = int(own["group"][0])
             if has_mode(case, log_number, group, "keyed"):
                 check_key_order(case, own, verdict)
             elif has_mode(case, log_number, group, "fair"):
@@ -37,7 +38,8 @@ def check_order(case: Case, verdict: Verdict) -> None:
 
 
 def _check_dense(log: PartitionLog, verdict: Verdict) -> None:
-    stored, fired = log.parts.stored, log.parts.fired
+    stored = log.parts.stored
+    fired = log.parts.fired
     verdict.judge("I6", "offsets and positions", len(stored) + len(fired))
     fresh = stored.where(stored["offset"] >= log.first_offset)
     _check_row(log, fresh, "offset", log.first_offset, verdict)
@@ -99,7 +101,8 @@ def _check_places(case: Case, rows: Rows, verdict: Verdict) -> None:
         same = ordered["position"][1:] == ordered["position"][:-1]
         wrong = np.concatenate([[False], same & (ordered["offset"][1:] != ordered["offset"][:-1])])
     else:
-        ordered, said = rows, log.at_position(rows["position"])
+        ordered = rows
+        said = log.at_position(rows["position"])
         gone = rows["position"] < log.first_position
         wrong = ~gone & (said != rows["offset"])
     verdict.violate_rows(
@@ -125,7 +128,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     overtaken = np.zeros(len(first), dtype=np.bool_)
     for some in (_overtaken(first, case.tables.slack_ms()), *map(_overtaken_in, _members(first))):
         overtaken[some] = True
-    number, group = int(rows["log"][0]), int(rows["group"][0])
+    number = int(rows["log"][0])
+    group = int(rows["group"][0])
     fired_ms = fire_times(case.logs.get(number), first["position"])
     excused = overtaken & disturbed(
         disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
@@ -151,7 +155,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 def _returned(case: Case, log: int, group: int) -> dict[int, int]:
     """Return when each position was first returned to a group from a member's buffer."""
-    tables, times = case.tables, dict[int, int]()
+    tables = case.tables
+    times = dict[int, int]()
     for one in tables.seen("returned"):
         seen = one.seen
         is_own = tables.log(seen["topic"], seen["partition"]) == log
@@ -182,7 +187,8 @@ def first_times(rows: Rows) -> Rows:
 def _overtaken(rows: Rows, slack_ms: int) -> Int64s:
     """Return the indices of deliveries sent after a higher position, allowing for clock skew."""
     order = np.lexsort((rows["position"], rows["sent_ms"]))
-    sent, positions = rows["sent_ms"][order], rows["position"][order]
+    sent = rows["sent_ms"][order]
+    positions = rows["position"][order]
     if not len(order):
         return order
     highest = np.maximum.accumulate(positions)
@@ -232,7 +238,8 @@ def disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
 
 def _departures(case: Case, place: dict[str, str]) -> list[tuple[int, int]]:
     """Return when each member began and finished leaving. Its events move at some time between."""
-    began_t, times = dict[str, int](), []
+    began_t = dict[str, int]()
+    times = []
     for one in case.tables.observations:
         if one.f == "leaving" and place.items() <= one.seen.items():
             began_t[one.proc] = one.t_ns

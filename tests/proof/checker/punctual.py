@@ -86,7 +86,8 @@ def check_delivered(case: Case, verdict: Verdict) -> None:
 
 def _check_fired(log: PartitionLog, end: Observation, verdict: Verdict) -> None:
     """Check that every due event fired or was cancelled."""
-    events, rows = log.events, log.events.rows()
+    events = log.events
+    rows = log.events.rows()
     at = events.at(rows["offset"])
     due = events.due_now[at] <= end.wall_ms
     open_ = (events.fired_line[at] == NEVER) & (events.cancelled_line[at] == NEVER)
@@ -164,7 +165,8 @@ def _check_bound(
     log: PartitionLog, first_sent: Int64s, begin: Observation, end: Observation, verdict: Verdict
 ) -> None:
     bound = begin.seen["bound_ms"]
-    events, rows = log.events, log.events.rows()
+    events = log.events
+    rows = log.events.rows()
     at = events.at(rows["offset"])
     ready = np.maximum(np.maximum(events.due_now[at], events.ts[at]), events.moved_ts[at])
     meant = (ready >= begin.wall_ms) & (ready < end.wall_ms - bound)
@@ -189,7 +191,8 @@ def _check_bound(
 def _first_sent(deliveries: Rows, positions: Int64s) -> Int64s:
     """Return the time each position was first sent, or NEVER."""
     order = np.lexsort((deliveries["sent_ms"], deliveries["position"]))
-    known, sent = deliveries["position"][order], deliveries["sent_ms"][order]
+    known = deliveries["position"][order]
+    sent = deliveries["sent_ms"][order]
     if not len(known):
         return np.full(len(positions), NEVER)
     at = np.minimum(np.searchsorted(known, positions), len(known) - 1)

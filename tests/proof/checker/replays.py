@@ -105,7 +105,8 @@ def _check_one(case: Case, chain: Chain, log: PartitionLog, own: Rows, verdict: 
     _check_order(chain, log, own, verdict)
     got = np.isin(offsets, own["offset"])
     # Offsets in deleted segments cannot be checked.
-    must, may = must & (offsets >= log.first_offset), may | (offsets < log.first_offset)
+    must = must & (offsets >= log.first_offset)
+    may = may | (offsets < log.first_offset)
     for offset in offsets[got & ~may].tolist():
         verdict.violate(
             "I12",
@@ -122,7 +123,8 @@ def _expected(
     case: Case, log: PartitionLog, first: Operation, least: int, most: int
 ) -> tuple[Mask, Mask]:
     """Mark the offsets that a replay must and may return, given the bounds on the log's end."""
-    args, events = first.args, log.events
+    args = first.args
+    events = log.events
     by = args["by"]
     begun = events.fired_line if by == "fired" else events.line
     inside, perhaps = _in_range(case, log, args, least, most)
@@ -165,16 +167,19 @@ def _in_range(
 
 def _dues(log: PartitionLog, least: int, most: int) -> Iterator[tuple[Int64s, Mask]]:
     """Yield the possible due times between two lines, each with a mask of affected offsets."""
-    events, moved = log.events, log.parts.moved
+    events = log.events
+    moved = log.parts.moved
     before = events.due.copy()
     past = moved.where((moved["line"] <= least) & events.holds(moved["offset"]))
     before[events.at(past["offset"])] = past["due"]
     yield before, np.ones(len(before), dtype=np.bool_)
     for line in np.unique(moved["line"][(moved["line"] > least) & (moved["line"] <= most)]):
         some = moved.where((moved["line"] == line) & events.holds(moved["offset"]))
-        then, possible = before.copy(), np.zeros(len(before), dtype=np.bool_)
+        then = before.copy()
+        possible = np.zeros(len(before), dtype=np.bool_)
         at = events.at(some["offset"])
-        then[at], possible[at] = some["due"], True
+        then[at] = some["due"]
+        possible[at] = True
         yield then, possible
 
 

@@ -16,7 +16,8 @@ from tests.proof.checker.verdict import Verdict, place
 
 
 def check_replicas(case: Case, verdict: Verdict) -> None:
-    copied, traced = case.tables.copied.all(), case.tables.traced.all()
+    copied = case.tables.copied.all()
+    traced = case.tables.traced.all()
     traces = traced.by("log")
     for number, rows in traced.by("log").items():
         _check_one_leader(case, rows, verdict)

@@ -89,7 +89,8 @@ class _Causes:
         return next((name for name, applies in causes.items() if applies()), None)
 
     def _by_event(self, kind: str) -> dict[tuple[int, int, int], list[int]]:
-        tables, times = self._tables, defaultdict(list)
+        tables = self._tables
+        times = defaultdict(list)
         for one in tables.seen(kind):
             group = tables.groups.number(one.seen["group"])
             for partition, position in zip(
@@ -132,7 +133,8 @@ class _Causes:
 
 def _outages(tables: Tables) -> list[tuple[int, int, int | None]]:
     """Return when a member, or any (None), may have been unable to reach a serving leader."""
-    outages, begun = [], defaultdict(list)
+    outages = []
+    begun = defaultdict(list)
     members = {one.call.proc for one in tables.asked("join")}
     for one in tables.observations:
         if one.f == "fault" and one.seen["what"] not in _ROUTINE:

@@ -122,7 +122,11 @@ class Tables:
         default_factory=lambda: Table(
             *_ASKED,
             *_EVENT,
-            *("topic", "log", "offset", "duplicate", "conflict"),
+            "topic",
+            "log",
+            "offset",
+            "duplicate",
+            "conflict",
         )
     )
     changed: Table = field(
@@ -135,15 +139,37 @@ class Tables:
     )
     delivered: Table = field(
         default_factory=lambda: Table(
-            *("line", "row", "t", "wall", "log", "group", "member", "position", "offset"),
-            *("attempt", "id", "due", "content", "sent_ms", "key"),
+            "line",
+            "row",
+            "t",
+            "wall",
+            "log",
+            "group",
+            "member",
+            "position",
+            "offset",
+            "attempt",
+            "id",
+            "due",
+            "content",
+            "sent_ms",
+            "key",
         )
     )
     acked: Table = field(default_factory=lambda: Table(*_ASKED, "log", "group", "position"))
     replayed: Table = field(
         default_factory=lambda: Table(
-            *("line", "row", "n", "log", "offset", "id", "due", "content"),
-            *("published_ms", "position", "fired_ms"),
+            "line",
+            "row",
+            "n",
+            "log",
+            "offset",
+            "id",
+            "due",
+            "content",
+            "published_ms",
+            "position",
+            "fired_ms",
         )
     )
     #: Infrequent calls, by operation name.
@@ -203,7 +229,15 @@ class Tables:
     #: The rows of `stored` from recurring schedules. `series` identifies a name and generation.
     occurred: Table = field(
         default_factory=lambda: Table(
-            *("line", "row", "log", "offset", "name", "series", "occurrence", "due", "content"),
+            "line",
+            "row",
+            "log",
+            "offset",
+            "name",
+            "series",
+            "occurrence",
+            "due",
+            "content",
         )
     )
     #: The reason and history line of each stored dead letter, by original log, group and offset.
@@ -220,7 +254,8 @@ class Tables:
 
     def log_name(self, log: int) -> str:
         """Return the "topic/partition" name for a log number."""
-        topic, partition = log >> _PARTITION_BITS, log & ((1 << _PARTITION_BITS) - 1)
+        topic = log >> _PARTITION_BITS
+        partition = log & ((1 << _PARTITION_BITS) - 1)
         return f"{self.topics.all[topic]}/{partition}"
 
     def log_topic(self, log: int) -> int:

@@ -30,7 +30,9 @@ def check_timers(case: Case, verdict: Verdict) -> None:
 
 def _check_log(log: PartitionLog, stepped_back_ms: int, verdict: Verdict) -> None:
     """Check that an event is cancelled once or fires once, with its latest due time."""
-    fired, cancelled, moved = log.parts.fired, log.parts.cancelled, log.parts.moved
+    fired = log.parts.fired
+    cancelled = log.parts.cancelled
+    moved = log.parts.moved
     verdict.judge("I13", "firings, cancels and moves", len(fired) + len(cancelled) + len(moved))
     # I17 covers a second firing after a backward clock step.
     again = _again(fired) & (fired["ts"] < stepped_back_ms)
@@ -92,7 +94,8 @@ def _check_count(case: Case, one: Operation, verdict: Verdict) -> None:
     for log in logs:
         least, most = case.brackets[log.number].reach(one.call.t_ns, one.t_ret, one.wall_ret)
         low, high = case.curve(log).between(least, most)
-        lowest, highest = lowest + low, highest + high
+        lowest = lowest + low
+        highest = highest + high
     count = one.ret["count"]
     if not lowest <= count <= highest:
         verdict.violate(
@@ -116,7 +119,8 @@ def _check_listing(case: Case, one: Operation, verdict: Verdict) -> None:
         every = np.arange(log.events.base, log.events.stop)
         got = np.isin(every, own)
         # Offsets in deleted segments cannot be checked.
-        must, may = must & (every >= log.first_offset), may | (every < log.first_offset)
+        must = must & (every >= log.first_offset)
+        may = may | (every < log.first_offset)
         for offset in every[got & ~may].tolist():
             verdict.violate(
                 "I13", f"{log.name} offset {offset} was listed but not pending", (one.line, None)
@@ -131,9 +135,11 @@ def _check_listing(case: Case, one: Operation, verdict: Verdict) -> None:
 
 def _listed(log: PartitionLog, one: Operation, least: int, most: int) -> tuple[Mask, Mask]:
     """Mark the offsets pending and in range throughout a request, and at any point in it."""
-    events, args = log.events, one.args
+    events = log.events
+    args = one.args
     over = np.minimum(events.fired_line, events.cancelled_line)
-    must, may = (events.line <= least) & (over > most), (events.line <= most) & (over > least)
+    must = (events.line <= least) & (over > most)
+    may = (events.line <= most) & (over > least)
     moved = np.isin(np.arange(events.base, events.stop), log.parts.moved["offset"])
     low = NONE if args["start"] is None else args["start"]
     high = NEVER if args["end"] is None else args["end"]
@@ -153,7 +159,8 @@ def _check_answers(case: Case, topic: int, rows: Rows, verdict: Verdict, what: s
     window_ms = case.tables.window_ms(topic) - case.tables.slack_ms()
     names = {DONE: "moved", FIRED: "fired", CANCELLED: "cancelled", PENDING: "pending"}
     for i in range(len(rows)):
-        answer, named = int(rows["answer"][i]), case.named(rows, i)
+        answer = int(rows["answer"][i])
+        named = case.named(rows, i)
         if answer == MISSING:
             true = all(_is_missing(one, int(rows["wall_ret"][i]) - window_ms) for one in named)
         else:

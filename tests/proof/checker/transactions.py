@@ -54,14 +54,16 @@ def check_transactions(case: Case, verdict: Verdict) -> None:
     begun = {one.seen["name"]: one for one in reversed(case.tables.seen("transaction"))}
     if not begun:
         return
-    evidence, relayed = _Evidence(case), case.tables.seen("relayed")
+    evidence = _Evidence(case)
+    relayed = case.tables.seen("relayed")
     committed = {one.seen["name"]: one for one in case.tables.seen("committed")}
     refused = {one.seen["name"] for one in case.tables.seen("refused")}
     verdict.judge("I20", "transactions", len(begun))
     verdict.judge("I20", "fenced", len(refused))
     applied = []
     for name, one in begun.items():
-        effects, proof = one.seen["effects"], (one.line, None)
+        effects = one.seen["effects"]
+        proof = (one.line, None)
         if name not in committed and not any(map(evidence.places, effects)):
             continue
         applied.append(one)

@@ -35,7 +35,8 @@ def _check_group(
 ) -> None:
     rows = rows.where(rows["sent_ms"] + case.tables.slack_ms() < life.until_ts)
     for at in np.flatnonzero(life.settled.reason == REASONS["withdrawn"]).tolist():
-        position, line = life.start + at, int(life.settled.line[at])
+        position = life.start + at
+        line = int(life.settled.line[at])
         if position not in case.tables.withdrawn.get(log.number, {}):
             verdict.judge("I4", "withdrawn from one group", 1)
             own = rows.where(rows["position"] == position)
@@ -49,7 +50,8 @@ def _check_requested(
     offsets = log.at_position(np.array([position]))
     if not log.events.holds(offsets)[0]:  # Retention has deleted the event.
         return
-    at, topic = int(log.events.at(offsets)[0]), log.name.rpartition("/")[0]
+    at = int(log.events.at(offsets)[0])
+    topic = log.name.rpartition("/")[0]
     for one in (*case.tables.asked("withdraw"), *case.tables.asked("withdraw_where")):
         if one.args["topic"] == topic and one.outcome != FAIL and _selects(one, log, at):
             return
@@ -67,7 +69,8 @@ def _check_unstarted(
     case: Case, log: PartitionLog, rows: Rows, record: tuple[int, int], verdict: Verdict
 ) -> None:
     """Check that handlers got an event only under a lease that a new leader or a reset has lost."""
-    (line, withdrawn_ms), slack_ms = record, case.tables.slack_ms()
+    (line, withdrawn_ms) = record
+    slack_ms = case.tables.slack_ms()
     epochs = case.tables.epochs.where(case.tables.epochs["log"] == log.number)
     for i in range(len(rows)):
         resets = log.parts.begun.where(log.parts.begun["group"] == rows["group"][i])
@@ -80,13 +83,15 @@ def _check_unstarted(
 
 def _check_answer(case: Case, one: Operation, verdict: Verdict) -> None:
     """Check that an answer is true, and that no handler gets an event after "cancelled"."""
-    outcome, logs = one.ret["outcome"], case.logs_of(one.args["topic"])
+    outcome = one.ret["outcome"]
+    logs = case.logs_of(one.args["topic"])
     found = [(log, at) for log in logs for at in log.records_of(hash(one.args["id"]))]
     if len(found) != 1 or any(log.first_offset for log in logs):
         return
     [(log, at)] = found
     verdict.judge("I4", f"withdrawals answered {outcome}", 1)
-    position, delivered = int(log.events.position[at]), case.tables.delivered
+    position = int(log.events.position[at])
+    delivered = case.tables.delivered
     settled = log.parts.settled.where(log.parts.settled["reason"] == REASONS["withdrawn"])
     is_true = True
     if outcome == "partly_cancelled":

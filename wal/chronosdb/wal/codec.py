@@ -35,14 +35,20 @@ def encode_group(
     """
     buffers: list[bytes] = []
     records: list[Record] = []
-    lsn, offset, position, ts_ms = point.lsn, point.offset, point.position, point.ts_ms
+    lsn = point.lsn
+    offset = point.offset
+    position = point.position
+    ts_ms = point.ts_ms
     for draft in drafts:
         # The fast checksum accepts only bytes. One join (7 µs for 280 KB) is cheaper than a
         # checksum call and a write buffer per piece, and does not copy a sole bytes object.
         body = b"".join(draft.body)
         length = HEADER_BYTES + len(body)
         ts_ms = max(draft.ts_ms, ts_ms)
-        kind, epoch, offsets, positions = draft.kind, draft.epoch, draft.offsets, draft.positions
+        kind = draft.kind
+        epoch = draft.epoch
+        offsets = draft.offsets
+        positions = draft.positions
         if not kind:
             raise ValueError("a record's kind must not be 0")
         try:

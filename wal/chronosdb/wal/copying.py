@@ -69,9 +69,11 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
     """
     at = 0
     while at < len(data):
-        header, start = data[at : at + HEADER_BYTES], at + HEADER_BYTES
+        header = data[at : at + HEADER_BYTES]
+        start = at + HEADER_BYTES
         stop = start + body_bytes(header, lsn + at, len(data) - at)
-        record, at = decode(header, data[start:stop], lsn + at), stop
+        record = decode(header, data[start:stop], lsn + at)
+        at = stop
         if point is not None and (why := point.mismatch(record)):
             raise CorruptRecord(record.lsn, why)
         yield record
@@ -85,7 +87,8 @@ def journal_cuts(records: Sequence[Record], max_bytes: int) -> list[int]:
     A part exceeds `max_bytes` only if it is one record. A record that begins a segment is alone.
     Return none if the records take hardly more syncs when they are written as `next_piece` says.
     """
-    cuts, start = [], records[0].lsn
+    cuts = []
+    start = records[0].lsn
     for before, record in pairwise(records):
         if record.next_lsn - start > max_bytes or SEAL_KIND in (before.kind, record.kind):
             cuts.append(start := record.lsn)

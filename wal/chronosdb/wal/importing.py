@@ -46,7 +46,9 @@ def _write_segment(
     disk: Disk, directory: str, header: SegmentHeader, pieces: Iterator[bytes], options: LogOptions
 ) -> tuple[Point, bytes]:
     """Write one segment file; return its end and the record bytes left over for the next one."""
-    base_lsn, end, rest = header.start.lsn, header.start, b""
+    base_lsn = header.start.lsn
+    end = header.start
+    rest = b""
     index = SparseIndex(base_lsn, options.index_interval_bytes)
     with closing(disk.open(layout.segment_path(directory, base_lsn), create=True)) as file:
         file.pwrite([header.encode()], 0)

@@ -112,7 +112,8 @@ class SparseIndex:
         """
         if len(data) < _COLUMNS_AT:
             raise ValueError("the sidecar is too short to hold the header of a segment index")
-        fields, columns = data[: _FIELDS.size], data[_COLUMNS_AT:]
+        fields = data[: _FIELDS.size]
+        columns = data[_COLUMNS_AT:]
         magic, version, base, end_lsn, n = _FIELDS.unpack(fields)
         if (magic, version, base) != (MAGIC, FORMAT_VERSION, base_lsn) or len(columns) != 32 * n:
             raise ValueError("the sidecar index file belongs to another segment or format")

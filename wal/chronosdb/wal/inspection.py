@@ -76,7 +76,8 @@ def inspect_log(
 
     # Read the sidecar first: a concurrent writer could make it cover records the scan missed.
     sidecar = _last_sidecar(disk, directory, bases[-1], options)
-    start, path = headers[-1].start, layout.segment_path(directory, bases[-1])
+    start = headers[-1].start
+    path = layout.segment_path(directory, bases[-1])
     index = SparseIndex(start.lsn, options.index_interval_bytes)
     with closing(disk.open(path, create=False, writable=False)) as file:
         stop = files.end(start.lsn + file.size() - SEGMENT_HEADER_BYTES)
@@ -192,7 +193,8 @@ def examine(
     Return three values. The first is where the valid records end. The second is how far the log was
     synced when the last valid record was written. The third describes the remaining bytes.
     """
-    point, proven_lsn = start, 0
+    point = start
+    proven_lsn = 0
     items = reader.walk(start.lsn, stop, chunk)
     for item in items:
         if isinstance(item, Gap):
@@ -207,7 +209,8 @@ def examine(
             written_end = reader.written_end(point.lsn, stop, chunk)
             return point, proven_lsn, Ending(point.lsn, TailContent.MISMATCH, written_end, why)
         index.add(item)
-        point, proven_lsn = item.end, item.synced_lsn
+        point = item.end
+        proven_lsn = item.synced_lsn
     return point, proven_lsn, Ending(point.lsn, TailContent.NOTHING, point.lsn, "the file ends")
 
 

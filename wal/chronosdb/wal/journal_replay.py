@@ -51,11 +51,13 @@ class JournalContent:
 
     def add(self, record: Record, voids: dict[str, int]) -> None:
         """Add the entries of a journal record, except those numbered below their log's void mark."""
-        body, at = record.body, 0
+        body = record.body
+        at = 0
         for number in range(record.offset, record.offset + record.offsets):
             base_lsn, lsn, committed_lsn, nbytes, name_bytes = ENTRY.unpack_from(body, at)
             start = at + ENTRY.size + name_bytes
-            name, at = str(body[start - name_bytes : start], "utf-8"), start + nbytes
+            name = str(body[start - name_bytes : start], "utf-8")
+            at = start + nbytes
             if number < voids.get(name, 0):
                 continue
             writes = self.writes.setdefault(name, [])
@@ -250,7 +252,8 @@ class _JournalView:
         return getattr(self._disk, name)
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> File:
-        log, base_lsn = layout.parent(abspath(path)), layout.segment_base(layout.base_name(path))
+        log = layout.parent(abspath(path))
+        base_lsn = layout.segment_base(layout.base_name(path))
         data_dir = _data_dir_of(log)
         if writable or base_lsn is None or data_dir is None:
             return self._disk.open(path, create=create, writable=writable)
@@ -278,7 +281,8 @@ class _PatchedFile:
     def __init__(self, file: File) -> None:
         self._file = file
         self._patches: list[tuple[int, bytes]] = []
-        self.is_scarce, self.fd = file.is_scarce, -1
+        self.is_scarce = file.is_scarce
+        self.fd = -1
         self.close = file.close
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:

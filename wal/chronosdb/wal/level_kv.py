@@ -97,7 +97,8 @@ class LevelKV:
         return value
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        get, prefix = partial(self._db.get, verify_checksums=True), self._prefix
+        get = partial(self._db.get, verify_checksums=True)
+        prefix = self._prefix
         try:
             return [get(prefix + key) for key in keys]
         except plyvel.Error as error:
@@ -123,7 +124,9 @@ class LevelKV:
         # could lose this batch but keep the next.
         try:
             with self._db.write_batch(transaction=True, sync=True) as batch:
-                put, delete, prefix = batch.put, batch.delete, self._prefix
+                put = batch.put
+                delete = batch.delete
+                prefix = self._prefix
                 for key, value in puts:
                     put(prefix + key, value)
                 for key in deletes:
@@ -160,7 +163,8 @@ class LevelKV:
         if len(batch) == _COMPACT_MIN_DELETES:
             while batch:
                 self.write((), batch)
-                last, batch = batch[-1], list(islice(keys, _DELETES_PER_BATCH))
+                last = batch[-1]
+                batch = list(islice(keys, _DELETES_PER_BATCH))
             if stop is None:
                 self._compact(first, last)
         self.write((), [first, *batch])

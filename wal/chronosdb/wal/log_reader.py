@@ -107,7 +107,8 @@ class LogReader:
         New caches are created, so a load that is still running can only add to the old ones. Its
         result could be stale, because a new file may reuse an old name.
         """
-        cached, reader = lru_cache(self.options.open_files_max), weakref.proxy(self)
+        cached = lru_cache(self.options.open_files_max)
+        reader = weakref.proxy(self)
         self._file = cached(partial(LogReader._open_file, reader))
         self._sealed_index = cached(partial(LogReader._load_index, reader))
 
@@ -240,7 +241,8 @@ class LogReader:
                 return find(view)
             except CorruptRecord as corruption:
                 if self.view.cuts == view.cuts:
-                    self.corruption, self.suspect_lsn = corruption, corruption.lsn
+                    self.corruption = corruption
+                    self.suspect_lsn = corruption.lsn
                     raise
 
     def _scan_unless_cut(self, view: View, start: int, stop: int, chunk: int) -> Iterator[Record]:
@@ -248,7 +250,8 @@ class LogReader:
             yield from self._scan(view, start, stop, chunk)
         except CorruptRecord as corruption:
             if self.view.cuts == view.cuts:
-                self.corruption, self.suspect_lsn = corruption, corruption.lsn
+                self.corruption = corruption
+                self.suspect_lsn = corruption.lsn
                 raise
             raise OutOfRange(
                 f"lsn {corruption.lsn} was removed by a concurrent truncation"
@@ -420,7 +423,8 @@ class LogReader:
 
     def _load_index(self, cuts: int, start: Point, end: Point) -> SparseIndex:
         """Load a sealed segment's index from its index file, or rebuild it from the records."""
-        interval, chunk = self.options.index_interval_bytes, self.options.scan_bytes
+        interval = self.options.index_interval_bytes
+        chunk = self.options.scan_bytes
         # The sidecar is only a cache: treat an unreadable one as missing.
         with suppress(OSError):
             found = read_sidecar(self.disk, self.directory, start.lsn, interval)

@@ -34,7 +34,8 @@ class MemoryKV:
         return keys[-1] if keys else None
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes] = ()) -> None:
-        new, gone = dict(puts), list(deletes)
+        new = dict(puts)
+        gone = list(deletes)
         before = len(self._data)
         self._data.update(new)
         if len(self._data) != before or any(key in self._data for key in gone):

@@ -125,7 +125,8 @@ class OsDisk:
         Without generations, the ctime is used instead; chmod and chown then change the identity.
         """
         with Path(path).open("rb") as file:
-            stat, generation = os.fstat(file.fileno()), 0
+            stat = os.fstat(file.fileno())
+            generation = 0
             if sys.platform == "linux":
                 with suppress(OSError):
                     generation = int.from_bytes(fcntl.ioctl(file, _GET_GENERATION, bytes(8)))

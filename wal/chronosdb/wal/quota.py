@@ -17,7 +17,8 @@ logger = logging.getLogger(__name__)
 #: quotactl_fd, since Linux 5.14, on x86-64 and ARM alike. The C library has no wrapper.
 _SYSCALL: Final = 443
 _GET_QUOTA: Final = 0x800007
-_USER, _GROUP = 0, 1
+_USER = 0
+_GROUP = 1
 #: struct if_dqblk: the hard and soft limits in blocks, the bytes in use, and the same for inodes.
 _QUOTA: Final = struct.Struct("=6Q24x")
 #: Once few inodes are left, each counts as this much space. The default reserve thus holds 256.

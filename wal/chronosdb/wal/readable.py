@@ -31,9 +31,12 @@ class ReadableLog:
 
     def _show(self, view: View) -> None:
         """Switch readers to a new end of the log. New records must be in the index already."""
-        self._reader.view, tail = view, view.tail
+        self._reader.view = view
+        tail = view.tail
         #: The LSN, the event offset and the delivery position of the next record.
-        self.end_lsn, self.next_offset, self.next_position = tail.lsn, tail.offset, tail.position
+        self.end_lsn = tail.lsn
+        self.next_offset = tail.offset
+        self.next_position = tail.position
         #: The time of the last record; 0 in an empty log.
         self.last_ts_ms = tail.ts_ms
 

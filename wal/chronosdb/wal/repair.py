@@ -61,7 +61,8 @@ def find_hole(records: Sequence[Record], context: RepairRegion) -> Gap | None:
     Raises:
         BadCopy: the records overlap a valid record or do not match their neighbours.
     """
-    record, last = records[0], records[-1]
+    record = records[0]
+    last = records[-1]
     before = context.before
     epoch = 0
     hole: Gap | None = None
@@ -141,7 +142,8 @@ def padding_for_bad_blocks(lsn: int, next_lsn: int, hole: Gap, context: RepairRe
     Raises:
         PartialRepair: a bad block also holds records that the repair does not include.
     """
-    base_lsn, is_bad = context.start.lsn, context.sectors.is_bad
+    base_lsn = context.start.lsn
+    is_bad = context.sectors.is_bad
     start_lsn = hole.lsn if is_bad(file_position(base_lsn, lsn)) else lsn
     end = file_position(base_lsn, next_lsn)
     padding = -end % BLOCK_BYTES if is_bad(end - 1) else 0
@@ -164,7 +166,8 @@ def write_in_place(
     base_lsn = header.start.lsn
     pos = file_position(base_lsn, lsn)
     if pos == SEGMENT_HEADER_BYTES:
-        pos, raw = 0, header.encode() + raw
+        pos = 0
+        raw = header.encode() + raw
     try:
         file = disk.open(layout.segment_path(directory, base_lsn), create=False)
     except FileNotFoundError:

@@ -149,7 +149,8 @@ class SegmentWriter:
         assert self._end < end <= self._size
         if end > self._filled and nbytes <= _SMALL_WRITE_BYTES:
             zeros = _ZEROS[: max(0, min(self._end - self._first, self._allocated - end))]
-            buffers, self._filled = [*buffers, zeros], end + len(zeros)
+            buffers = [*buffers, zeros]
+            self._filled = end + len(zeros)
         self.opened().pwrite(buffers, self._end)
         self._end = end
         if end > self._allocated:  # noqa: PLR1730 - an assignment would race with `allocate_ahead`

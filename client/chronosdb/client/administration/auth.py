@@ -71,7 +71,8 @@ class AuthAdmin:
         _check_user(name, certificate, max_connections, publish_rate)
         token = None if certificate else new_token(self._seams.random_bytes)
         hashed = None if token is None else hash_token(token)
-        listed, lifetime_ms = _grants(grants), _lifetime_ms(expires_after)
+        listed = _grants(grants)
+        lifetime_ms = _lifetime_ms(expires_after)
         settings = (certificate or "", max_connections or 0, publish_rate or 0)
         reply = await self._cluster.call(
             m.CreateUser(0, name, listed, hashed, lifetime_ms, *settings)

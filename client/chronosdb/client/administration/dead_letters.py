@@ -182,8 +182,10 @@ def _letters(topic: str, partition: int, page: m.DeadLettersPage, wanted: Select
 
 def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> Found:
     """Convert a letter. `since_ms` is when the redrive group was created or last reset."""
-    batch, i = stored.batch, stored.row
-    key, payload = batch.key(i), batch.payload(i)
+    batch = stored.batch
+    i = stored.row
+    key = batch.key(i)
+    payload = batch.payload(i)
     failure = stored.failure or FailureInfo(
         "", "", 0, topic.removesuffix(SUFFIX), partition, stored.offset, stored.id, batch.due[i]
     )
@@ -316,7 +318,8 @@ class DeadLetters:
                 await pacer.wait()
                 done = await self._cluster.call(request(0, ids=some, remaining=remaining))
                 pacer.sent(done.retried)
-                retried, skipped = retried + done.retried, skipped + done.skipped
+                retried = retried + done.retried
+                skipped = skipped + done.skipped
                 remaining = done.remaining
                 if progress is not None:
                     progress(retried)
@@ -351,7 +354,8 @@ class DeadLetters:
             NotFound: no such topic.
             InvalidArgument: `rate` is not a positive number.
         """
-        pacer, count = _Pacer(rate), 0
+        pacer = _Pacer(rate)
+        count = 0
         # Not the topic in a letter's headers, which any publisher of the dead-letter topic can set.
         source = check_name("topic", topic).removesuffix(SUFFIX)
         wanted = self._select(ids, group, reason, before)

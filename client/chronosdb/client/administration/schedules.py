@@ -219,7 +219,8 @@ class Schedules:
 
     async def list(self) -> AsyncIterator[Schedule]:
         """Iterate over all schedules in name order."""
-        after, more = "", True
+        after = ""
+        more = True
         while more:
             page = await self._cluster.call(m.ListSchedules(0, after))
             for schedule in page.schedules:
@@ -357,7 +358,8 @@ def _timetable(
 
 def _without_auto(timetable: m.Timetable) -> m.Timetable:
     """Replace `AUTO` policies with the defaults of version 0.1.0, whose nodes reject them."""
-    gap, fold = timetable.gap, timetable.fold
+    gap = timetable.gap
+    fold = timetable.fold
     return replace(
         timetable, gap="skip" if gap == AUTO else gap, fold="first" if fold == AUTO else fold
     )
@@ -385,7 +387,8 @@ def _check_schedule(name: str) -> str:
 
 
 def _schedule(found: m.Schedule) -> Schedule:
-    spec, when = found.spec, found.spec.timetable
+    spec = found.spec
+    when = found.spec.timetable
     catch_up = spec.catch_up
     return Schedule(
         name=found.name,

@@ -126,10 +126,8 @@ class Webhooks:
             raise InvalidArgument(
                 f"a webhook's mode must be 'shared', 'keyed' or 'fair', not {mode!r:.40}"
             )
-        place, given = (
-            check_start(start, "start", self._seams.now_ms()),
-            webhook_settings(url, **settings),
-        )
+        place = check_start(start, "start", self._seams.now_ms())
+        given = webhook_settings(url, **settings)
         credentials = webhook_credentials(headers, secret)
         kind = m.CreateWebhook if credentials is None else _CreateAtLevel3
         if given.limits_keys:
@@ -160,7 +158,8 @@ class Webhooks:
 
         `headers` replaces all its own headers, and must be given again with a URL of another origin.
         """
-        given, credentials = webhook_settings(url, **settings), webhook_credentials(headers)
+        given = webhook_settings(url, **settings)
+        credentials = webhook_credentials(headers)
         kind = m.UpdateWebhook if credentials is None else _UpdateAtLevel3
         if given.limits_keys:
             kind = _UpdateAtLevel4

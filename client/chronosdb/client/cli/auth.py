@@ -218,7 +218,8 @@ def _report(app: App, fields: dict[str, Any], text: str) -> None:
 
 
 def _show_token(app: App, issued: IssuedToken) -> None:
-    name, token = issued.user.name, issued.token
+    name = issued.user.name
+    token = issued.token
     if token and not app.json:
         app.output.note(f"The token of {name} follows. Store it now; it cannot be shown again.")
     _report(app, {**_user_json(issued.user), "token": token}, token or f"created user {name}")

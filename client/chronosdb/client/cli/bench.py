@@ -175,7 +175,8 @@ class Bench:
         return [Event(payload=self.load.payload, schedule_ts=due_ms, relative=True)] * count
 
     async def _receive(self, batches: AsyncIterator[DeliveryBatch]) -> None:
-        one, size = self._round, max(len(self.load.payload), 1)
+        one = self._round
+        size = max(len(self.load.payload), 1)
         while one.missing:
             batch = None
             with anyio.move_on_after(self.load.delay_ms / 1000 + _DELIVERY_TIMEOUT_S):

@@ -84,7 +84,8 @@ def spreads(rounds: Sequence[Mapping[str, float]]) -> dict[str, Spread]:
 
 def _quantile(counts: Counter[int], share: float) -> int:
     """Return a histogram's nearest-rank quantile; for example, `share` 0.99 gives p99."""
-    wanted, reached = share * counts.total(), 0
+    wanted = share * counts.total()
+    reached = 0
     for value, count in sorted(counts.items()):
         reached += count
         if reached >= wanted:

@@ -83,7 +83,8 @@ class SuggestingGroup(click.Group):
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Find the command that `args` begins with, or fail with a suggestion."""
-        name, names = args[0], self.list_commands(ctx)
+        name = args[0]
+        names = self.list_commands(ctx)
         similar = [] if name in names or ctx.resilient_parsing else get_close_matches(name, names)
         if similar:
             ctx.fail(f"No such command {name!r}. Did you mean {' or '.join(map(repr, similar))}?")

@@ -200,7 +200,8 @@ def _line(app: App, letter: DeadLetter) -> None:
         app.output.json(_as_json(letter))
         return
     times = counted(letter.attempts, "attempt")
-    when, subject = format_time(letter.failed_ts), f"{letter.message_id}  group={letter.group}"
+    when = format_time(letter.failed_ts)
+    subject = f"{letter.message_id}  group={letter.group}"
     app.output.text([f"{when}  {subject}  {times}: {letter.reason}"])
 
 

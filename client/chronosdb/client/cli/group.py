@@ -156,7 +156,11 @@ def list_groups(app: App, topic: str) -> None:
         return
     rows = [
         (
-            *(g.name, g.mode, g.members, g.lag, format_time(g.created_ms)),
+            g.name,
+            g.mode,
+            g.members,
+            g.lag,
+            format_time(g.created_ms),
             *("-" if count is None else count for count in (g.leased, g.retrying)),
         )
         for g in groups

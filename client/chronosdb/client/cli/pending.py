@@ -186,7 +186,8 @@ def cancel(
             found, "pending, queued or retrying event" if retries else f"{kinds} event"
         )
         confirm(f'Cancel {events} of topic "{topic}"?', yes=found <= 1)
-    period, number = CancelPeriod(), None
+    period = CancelPeriod()
+    number = None
     try:
         number = app.run(
             lambda db: db.cancel_where(topic, **where, dry_run=dry_run, period=period, **reach)

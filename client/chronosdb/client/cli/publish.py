@@ -27,12 +27,23 @@ from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms
 
 _FILE_OPTIONS: Final = (
-    *("dry_run", "encoding", "columns", "import_id"),
-    *("dialect", "rest_as_payload", "empty_due"),
+    "dry_run",
+    "encoding",
+    "columns",
+    "import_id",
+    "dialect",
+    "rest_as_payload",
+    "empty_due",
 )
 _EVENT_OPTIONS: Final = (
-    *("payload", "at_ms", "after_ms", "expires_at_ms", "expires_after_ms"),
-    *("message_id", "key", "meta"),
+    "payload",
+    "at_ms",
+    "after_ms",
+    "expires_at_ms",
+    "expires_after_ms",
+    "message_id",
+    "key",
+    "meta",
 )
 
 

@@ -75,7 +75,8 @@ def replay(
 
     Each event is printed once. Consumer groups are not affected.
     """
-    first, stop = _bound(by, "--start", start), _bound(by, "--end", end)
+    first = _bound(by, "--start", start)
+    stop = _bound(by, "--end", end)
 
     async def body(db: Client) -> None:
         begin = partial(
@@ -104,7 +105,8 @@ async def _print(
     *,
     follow: bool,
 ) -> None:
-    left, events = limit, begin()
+    left = limit
+    events = begin()
     last: ReplayedEvent | None = None
     while left is None or left > 0:
         try:

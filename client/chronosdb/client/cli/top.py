@@ -20,14 +20,32 @@ from chronosdb.wire.errors import ChronosError
 _BARS: Final = 20
 _MINUTES: Final = 60
 _COLUMNS: Final = (
-    *("topic", "pending", "1 min", "5 min", "60 min"),
-    *("published/s", "fired/s", "delivered/s", "settled/s"),
-    *("late p50", "late p99", "overdue", "lag", "leased", "the next hour"),
+    "topic",
+    "pending",
+    "1 min",
+    "5 min",
+    "60 min",
+    "published/s",
+    "fired/s",
+    "delivered/s",
+    "settled/s",
+    "late p50",
+    "late p99",
+    "overdue",
+    "lag",
+    "leased",
+    "the next hour",
 )
 #: Columns to drop on a narrow terminal, in this order.
 _EXPENDABLE: Final = (
-    *("leased", "overdue", "5 min", "late p50"),
-    *("delivered/s", "1 min", "settled/s", "published/s"),
+    "leased",
+    "overdue",
+    "5 min",
+    "late p50",
+    "delivered/s",
+    "1 min",
+    "settled/s",
+    "published/s",
 )
 _NOTE: Final = (
     "late: upper bound on the lateness of first deliveries in the last minute. lag: fired events"
@@ -137,7 +155,8 @@ def _row(topic: TopicTrend) -> Sequence[str]:
 
 def _due_within(topic: TopicTrend, minutes: int) -> str:
     """Format the number of events due within `minutes`, with "≥" if it is a lower bound."""
-    count, now = topic.due_within(minutes), topic.now
+    count = topic.due_within(minutes)
+    now = topic.now
     incomplete = len(now.upcoming) < minutes and count < now.pending
     return f"{'≥ ' if incomplete else ''}{count:,}"
 

@@ -57,7 +57,8 @@ class HomePath(click.Path):
 
 def format_age(ms: int) -> str:
     """Format a duration for display, such as 850ms, 4.2s, 12m 30s, 3h 20m or 2d 4h."""
-    seconds, minutes = ms // 1000, ms // 60_000
+    seconds = ms // 1000
+    minutes = ms // 60_000
     if ms < 1000:
         return f"{ms}ms"
     if seconds < 60:

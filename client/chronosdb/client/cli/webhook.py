@@ -227,10 +227,8 @@ def _show(app: App, one: Webhook) -> None:
     if app.json:
         app.output.json(_as_json(one))
         return
-    status, backoff = (
-        one.status,
-        " to ".join(map(format_duration, (one.backoff_ms, one.backoff_max_ms))),
-    )
+    status = one.status
+    backoff = " to ".join(map(format_duration, (one.backoff_ms, one.backoff_max_ms)))
     secret = f"issued {format_time(one.rotated_ms)}"
     if one.overlap_until_ms is not None:
         secret += f"; the earlier one also signs until {format_time(one.overlap_until_ms)}"

@@ -275,7 +275,9 @@ class Attachment:
 
     def _make_credit(self) -> m.Credit:
         credit = m.Credit(self.subscription, self._granting, self._freed_bytes)
-        self._granting, self._freed_bytes, self._credit_queued = 0, 0, False
+        self._granting = 0
+        self._freed_bytes = 0
+        self._credit_queued = False
         return credit
 
     def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:

@@ -132,8 +132,11 @@ class CommitSender:
     async def _send(
         self, slices: Sequence[Slice], lists: Sequence[EffectList], *, is_merged: bool
     ) -> m.Committed:
-        leases, token, effects = _leases(slices), self.ids.token(), EffectList.encode(lists)
-        chunk, cluster = slices[0].chunk, self.cluster
+        leases = _leases(slices)
+        token = self.ids.token()
+        effects = EffectList.encode(lists)
+        chunk = slices[0].chunk
+        cluster = self.cluster
         where = Partition(self.options.topic, chunk.partition)
         began_s = anyio.current_time()
         attempts = 0

@@ -135,7 +135,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     def _start_locally(self) -> bool:
         """Start the event if that needs no request, and tell whether it did. Thread-safe."""
-        chunk, index = self._chunk, self._index
+        chunk = self._chunk
+        index = self._index
         is_reserved = index in chunk.reserved
         needs_claim = is_reserved and any(chunk.suspicion[index : index + 1])
         if needs_claim or not chunk.is_leased(index):

@@ -225,7 +225,8 @@ class Inbox:
     def watch(self, callback: Callable[[], object], *, ready: bool) -> None:
         """Call `callback` once, when `wait` would return, or now if `ready`. Drop an earlier one."""
         self.waiting += self._watcher is None
-        self._watcher, self._unserved = callback, False
+        self._watcher = callback
+        self._unserved = False
         self.maybe_idle.set()
         if ready or self.leases.stale:
             self.leases.stale = False

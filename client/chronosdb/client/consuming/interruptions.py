@@ -49,7 +49,8 @@ class Interruptions:
 
     def resume(self) -> None:
         """Nack the events that the current task's wish for another event shows to have failed."""
-        task, now_s = anyio.get_current_task().id, anyio.current_time()
+        task = anyio.get_current_task().id
+        now_s = anyio.current_time()
         held, self.held = self.held, []
         for one in held:
             if one.task == task or one.shutdown_by_s <= now_s:

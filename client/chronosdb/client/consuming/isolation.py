@@ -25,6 +25,8 @@ class IsolationLock:
 
     def release(self) -> None:
         """Free the lock, and notify the subscriptions that tried to take it."""
-        waiters, self._waiters, self._locked = self._waiters, {}, False
+        waiters = self._waiters
+        self._waiters = {}
+        self._locked = False
         for notify in waiters:
             notify()

@@ -235,7 +235,8 @@ class Membership:
 
     async def _keep_subscriptions(self, tasks: TaskGroup) -> None:
         """Keep a subscription on each partition leader and on no other node."""
-        stable, waits_s = False, self._waits_s(stable=False)
+        stable = False
+        waits_s = self._waits_s(stable=False)
         while not self._inbox.ended:
             self._reconcile(tasks)
             if not self._cluster.clustered or self._inbox.activity.stalled:

@@ -20,7 +20,8 @@ class NodeClock:
         """
         offset_ms = sent_ms - received_s * 1000
         if self._doubted or offset_ms > self._offset_ms:
-            self._offset_ms, self._doubted = offset_ms, False
+            self._offset_ms = offset_ms
+            self._doubted = False
         return (self._offset_ms - offset_ms) / 1000
 
     def doubt(self) -> None:

@@ -127,7 +127,8 @@ class NodeSubscription:
 
     async def recall(self) -> None:
         """Ask this node to give back unused flow-control credits if other nodes need them."""
-        attachment, excess = self.attachment, self._inbox.credits.excess(self.account)
+        attachment = self.attachment
+        excess = self._inbox.credits.excess(self.account)
         if attachment is None or not self.confirmed or self.recalling or not excess:
             return
         self.recalling = True

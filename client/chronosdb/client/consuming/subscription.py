@@ -104,7 +104,8 @@ class Subscription:
         and a crash uses none of their attempts. Call `Delivery.start` before working on each.
         """
         limit = check_count("max_events", max_events, 1, MAX_CREDITS)
-        inbox, now_s = self._inbox, anyio.current_time()
+        inbox = self._inbox
+        now_s = anyio.current_time()
         if self.interruptions.held:
             self.interruptions.resume()
         if not reserve and inbox.prepare_starts(limit):
@@ -475,7 +476,8 @@ def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
             part = Slice(chunk, at, min(at + _NACKS_IN_FLIGHT, stop))
             if size + part.stop - part.start > _NACKS_IN_FLIGHT:
                 yield group
-                group, size = [], 0
+                group = []
+                size = 0
             group.append(part)
             size += part.stop - part.start
     yield group

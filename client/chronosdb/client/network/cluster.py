@@ -184,7 +184,8 @@ class Cluster:
         """
         responses: list[R] = []
         in_flight: deque[tuple[Partition, RequestFactory, SentRequest | None, int]] = deque()
-        size, abandoned = 0, False
+        size = 0
+        abandoned = False
 
         def unless_abandoned(make_request: RequestFactory, request: int) -> m.Message:
             # Drop abandoned requests, which would otherwise pile up on a slow connection.

@@ -36,5 +36,6 @@ class ConnectionLog:
     def connected(self, connection: Connection) -> None:
         """Log the end of an outage, if there was one."""
         if self._since_s is not None:
-            outage_s, self._since_s = anyio.current_time() - self._since_s, None
+            outage_s = anyio.current_time() - self._since_s
+            self._since_s = None
             log.info("reconnected to %s after %.1f s", connection.dialled, outage_s)

@@ -61,7 +61,8 @@ class LeaderCache:
 
         A response that is older than the cached entry is ignored.
         """
-        topic, version = reply.topic, reply.version
+        topic = reply.topic
+        version = reply.version
         known = self._known(topic.name)
         if known is not None and version < known.version:
             return False

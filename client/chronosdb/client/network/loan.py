@@ -64,7 +64,10 @@ class Loan:
         self.unfinished = False
         #: Once set, no further request is sent.
         self.is_ending = False
-        self._stream, self._tls, self._encode, self._recall = stream, tls, encode, recall
+        self._stream = stream
+        self._tls = tls
+        self._encode = encode
+        self._recall = recall
         # A duplicate, so that the loop never closes a descriptor that a borrower is using.
         self._socket = stream.lend()
         self._socket.settimeout(BORROW_S)
@@ -88,7 +91,8 @@ class Loan:
         """Lend `stream` if that is possible. `recall` must make the loop call `end` soon."""
         tls = None
         if isinstance(stream, TlsStream):
-            tls, stream = stream.session, stream.transport
+            tls = stream.session
+            stream = stream.transport
         if isinstance(stream, AsyncioStream) and stream.is_idle:
             with suppress(OSError):  # Out of file descriptors.
                 return cls(stream, tls, request, encode, recall)
@@ -119,7 +123,9 @@ class Loan:
             expected: type[R] = request.response
             response = self._exchange(data)
             if isinstance(response, expected) and response.request == self.reply.request:
-                self.unfinished, self._used, self._unread = False, True, b""
+                self.unfinished = False
+                self._used = True
+                self._unread = b""
                 return response
         except TimeoutError as error:
             self._failure = error if error.errno else None  # Only the kernel's has an errno.

@@ -176,7 +176,8 @@ class AutoBatcher:
     async def finish(self, first: FirstAttempt, event: Event) -> PublishResult:
         """Wait for the response to a publish of `event`, and retry it as needed."""
         frame = _Frame(first.to, self._new_event())
-        frame.sent, frame.sent_request = [frame.add(event)], first.sent_request
+        frame.sent = [frame.add(event)]
+        frame.sent_request = first.sent_request
         return (await self._finish(frame))[0]
 
     # ---- fast path ---------------------------------------------------------------------------

@@ -73,7 +73,8 @@ class Columns(NamedTuple):
             full = size + weight > FRAME_BYTES or at - start == FRAME_EVENTS
             if full and at > start:
                 yield indices[start:at]
-                start, size = at, 0
+                start = at
+                size = 0
             size += weight
         yield indices[start:]
 
@@ -146,7 +147,8 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
     metas = [event.meta for event in events]
     is_relative = [event.relative for event in events]
     expires = [event.expires_ts for event in events]
-    timed, any_relative = None not in dues, any(is_relative)
+    timed = None not in dues
+    any_relative = any(is_relative)
     return Columns(
         message_ids=names,
         ids=list(map(str.encode, names)),

@@ -57,7 +57,8 @@ class UnseenFailures:
 
     def check(self, remedy: str = "") -> None:
         """Raise a summary of the failures, if any, with the type of the first one."""
-        self._must_warn, self._was_checked = False, True
+        self._must_warn = False
+        self._was_checked = True
         if self._count:
             raise self._summary(remedy)
 

@@ -139,7 +139,8 @@ def _split(whole: m.Published, counts: Sequence[int]) -> Iterator[m.Answer]:
     except ProtocolError as error:
         yield from [to_failed(error)] * len(counts)
         return
-    start, states = 0, whole.states
+    start = 0
+    states = whole.states
     for count in counts:
         if whole.offsets:
             offsets = whole.offsets[8 * start : 8 * (start + count)]

@@ -55,12 +55,15 @@ class ReplayChunk:
     def place_after(self, index: int, first: m.ReplayPlace) -> m.ReplayPlace:
         """Return the point from which a replay resumes after the event at `index` of this batch."""
         if self.by == "scheduled":
-            at, offset = self.batch.due[index], self.offsets[index]
+            at = self.batch.due[index]
+            offset = self.offsets[index]
         elif self.by == "cancelled":
-            at, offset = self.times[index], self.positions[index]
+            at = self.times[index]
+            offset = self.positions[index]
         else:
             column = self.positions if self.by == "fired" else self.offsets
-            at, offset = column[index] + 1, 0
+            at = column[index] + 1
+            offset = 0
         return m.ReplayPlace(first.until, at, offset, first.topic)
 
 

@@ -151,7 +151,8 @@ class Source:
     def follow_from_end(self) -> None:
         """Make a closed stream skip the events that were committed when it was last opened."""
         self.opened(m.ReplayPlace(NO_CUT, self.first.until, 0, self.first.topic))
-        self._ended, self._follows = False, True
+        self._ended = False
+        self._follows = True
 
     def locate_request(self) -> m.LocateReplay:
         """Build the request that asks the leader for this stream's bounds and followers."""
@@ -190,8 +191,10 @@ class Source:
         assert not self._chunks
         if self._options.by == "cancelled":
             connection.require(m.RestoreCancelled.level, "a replay by cancel time")
-        self._connection, self._stream = connection, self._next_stream()
-        self._granted, self._unsent_credits = self._ahead_bytes if ahead else 0, 0
+        self._connection = connection
+        self._stream = self._next_stream()
+        self._granted = self._ahead_bytes if ahead else 0
+        self._unsent_credits = 0
         connection.bind_replay(self._stream, self._receive)
         options = self._options
         self._on_follower = committed is not None
@@ -214,7 +217,9 @@ class Source:
 
     def opened(self, place: m.ReplayPlace) -> None:
         """Record that the node has opened the stream at `place`, so that it can resume there."""
-        self._place, self._last, self.first = place, None, place
+        self._place = place
+        self._last = None
+        self.first = place
 
     def close(self) -> None:
         """Close the stream, keeping its buffered events."""
@@ -267,7 +272,8 @@ class Source:
             2 * self._unsent_credits < self._ahead_bytes and self._chunks
         ):
             return
-        stream, unsent = self._stream, self._unsent_credits
+        stream = self._stream
+        unsent = self._unsent_credits
         self._connection.send_one_way(lambda: m.ReplayCredit(stream, unsent))
         self._granted += unsent
         self._unsent_credits = 0

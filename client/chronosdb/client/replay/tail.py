@@ -100,7 +100,8 @@ async def open_tail(
             f"a tail reads at most {MAX_REPLAYS} partitions, and topic {options.topic!r} has"
             f" {partitions}: consume it with start='latest'"
         )
-    wakeup, ahead = Wakeup(), ahead_bytes(partitions)
+    wakeup = Wakeup()
+    ahead = ahead_bytes(partitions)
     sources = [
         Source(options, number, None, next_stream=next_stream, wakeup=wakeup, ahead_bytes=ahead)
         for number in range(partitions)

@@ -45,7 +45,8 @@ async def _hosted(owner: asyncio.Task[object]) -> AsyncIterator[TaskGroup]:
     A task group must be entered and exited by the same task. The separate task does both, so
     callers may enter this context in one task and exit it in another.
     """
-    begun, over = asyncio.Event(), asyncio.Event()
+    begun = asyncio.Event()
+    over = asyncio.Event()
     groups: list[TaskGroup] = []
 
     async def host() -> None:

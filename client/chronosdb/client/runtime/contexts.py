@@ -37,9 +37,11 @@ def _rest(
     resume: Callable[[Any], Any]
     while True:
         try:
-            resume, value = coroutine.send, (yield request)
+            value = yield request
+            resume = coroutine.send
         except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
-            resume, value = coroutine.throw, error
+            resume = coroutine.throw
+            value = error
         try:
             request = context.run(resume, value)
         except StopIteration:

@@ -58,7 +58,8 @@ class LogQueue(logging.Handler):
         self._fd = fd
         self._limit_bytes = limit_bytes
         self._numbers = count()
-        self._second, self._waited_s = 0, 0.0
+        self._second = 0
+        self._waited_s = 0.0
         self._start()
 
     def _start(self) -> None:
@@ -83,7 +84,8 @@ class LogQueue(logging.Handler):
         began_s = time.monotonic()
         with self._changed:
             if int(began_s) != self._second:
-                self._second, self._waited_s = int(began_s), 0.0
+                self._second = int(began_s)
+                self._waited_s = 0.0
             was_idle = self._is_idle()
             (self.audit if is_audit else self.lines).add(next(self._numbers), _encoded(text))
             self._changed.notify_all()
@@ -100,7 +102,8 @@ class LogQueue(logging.Handler):
     def take_unwritten(self) -> bytes:
         """Remove and return the lines that are not written yet."""
         with self._changed:
-            parts, self._writing = [self._writing, self._gap()], b""
+            parts = [self._writing, self._gap()]
+            self._writing = b""
             while (lines := self._oldest()) is not None:
                 parts.append(lines.take())
             return b"".join(parts)

@@ -92,7 +92,8 @@ class _EventLoop(asyncio.SelectorEventLoop):
     @override
     async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
         addresses: Promise[Any] = Promise()
-        done, schedule = asyncio.Event(), loop_scheduler()
+        done = asyncio.Event()
+        schedule = loop_scheduler()
 
         def resolve() -> None:
             try:

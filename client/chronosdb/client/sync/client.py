@@ -263,7 +263,8 @@ class SyncClient(SyncWrapper[Client]):
                 guard=guard,
             )
         client = self._wrapped
-        ids, seams = client._ids, client._seams  # noqa: SLF001 - not public
+        ids = client._ids  # noqa: SLF001 - not public
+        seams = client._seams  # noqa: SLF001 - not public
         reuse = check_reuse(replace, max_wait, if_pending, until)
         if reuse and message_id is None:
             raise reuse.missing_id("every event")
@@ -279,7 +280,8 @@ class SyncClient(SyncWrapper[Client]):
             now_ms=seams.now_ms,
         )
         reusing = reusing_call(reuse, idempotency_key, ids, seams, guard)
-        publish, level = direct.publish, check_acks(acks)
+        publish = direct.publish
+        level = check_acks(acks)
         if not publish_hooks:
             return publish(check_name("topic", topic), event, level, reusing)
         with hooked(Publication(check_name("topic", topic), [event])) as call:

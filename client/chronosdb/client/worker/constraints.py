@@ -41,7 +41,8 @@ class Constraints:
 
     def check_of(self, kind: Any) -> Check:
         """Return the check for values of `kind`."""
-        origin, args = get_origin(kind), get_args(kind)
+        origin = get_origin(kind)
+        args = get_args(kind)
         if not any(map(needs_pydantic, parts_of(kind))) or is_model(kind):
             return _unchanged
         if origin is Annotated:

@@ -135,13 +135,17 @@ class Consumer:
         return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
-        event, error, started_s = None, None, 0.0
+        event = None
+        error = None
+        started_s = 0.0
         try:
             with slot.scope:
                 while True:
-                    event, error = await anext(events), None
+                    event = await anext(events)
+                    error = None
                     # What a call sets, such as its tenant, must not reach the next event.
-                    context, started_s = copy_context(), self._now()
+                    context = copy_context()
+                    started_s = self._now()
                     if rest := start_in(context, self._call(slot, event, started_s)):
                         await rest
                     error, slot.failure = slot.failure, None
@@ -199,7 +203,8 @@ class Consumer:
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
         if self._on_call is None:
             return
-        handler, lateness_s = self._handler, None
+        handler = self._handler
+        lateness_s = None
         if event.attempt == 1:
             started_ms = event._chunk.attachment.clock.at(started_s)  # noqa: SLF001 - not public
             lateness_s = max(started_ms - event.schedule_ts, event.lateness_ms) / 1000
@@ -212,16 +217,24 @@ class Consumer:
         """Log a failed call, and retry or dead-letter its event."""
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
-        delay, reject, counts = None, False, True
+        delay = None
+        reject = False
+        counts = True
         traced: BaseException | None = None
         if isinstance(cause, Reject) and not others:
-            reject, reason, traced = True, cause.reason, cause
+            reject = True
+            reason = cause.reason
+            traced = cause
             log.warning("%s is rejected: %r", subject, reason)
         elif isinstance(cause, RetryLater) and not others:
-            delay, reason, counts = cause.delay, cause.reason, cause.counts
+            delay = cause.delay
+            reason = cause.reason
+            counts = cause.counts
             log.info("%s asks for a retry: %r", subject, reason)
         else:
-            reason, traced = "", cause  # The nack derives its reason from the exception.
+            # The nack derives its reason from the exception.
+            reason = ""
+            traced = cause
             log.error("%s failed", subject, exc_info=error)
         # A handler may turn its cancellation into another exception. That is not a failure.
         await checkpoint_if_cancelled()

@@ -70,7 +70,8 @@ class HandlerThread:
 
     def traceback(self) -> TracebackType | None:
         """Return where the running call is now."""
-        frame, trace = sys._current_frames().get(self._ident), None  # noqa: SLF001 - documented
+        frame = sys._current_frames().get(self._ident)  # noqa: SLF001 - documented
+        trace = None
         while frame is not None and frame.f_code is not HandlerThread._call.__code__:
             trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
             frame = frame.f_back

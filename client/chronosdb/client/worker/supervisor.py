@@ -91,7 +91,8 @@ class Supervisor:
 
     def status(self) -> WorkerStatus:
         """Return the current state."""
-        ready, consumers = bool(self._consumers), self._consumers
+        ready = bool(self._consumers)
+        consumers = self._consumers
         stuck = any(consumer.stuck for consumer in consumers)
         receiving = all(subscription.connected for subscription in self._subscriptions)
         healthy = ready and not stuck and (receiving or any(one.busy for one in consumers))

@@ -51,7 +51,8 @@ class Lane:
         return self
 
     async def __anext__(self) -> Delivery:
-        turns, inbox = self._turns, self._inbox
+        turns = self._turns
+        inbox = self._inbox
         while True:
             if self not in turns.line:
                 while not (inbox.credits.buffered or inbox.closed):
@@ -82,7 +83,8 @@ class Lane:
 
     async def _wait_for_turn(self) -> None:
         """Wait until this lane is first and a call is free, or the subscription is closed."""
-        turns, inbox = self._turns, self._inbox
+        turns = self._turns
+        inbox = self._inbox
         inbox.waiting += 1  # Otherwise a long wait would look like a stalled application.
         try:
             while not (

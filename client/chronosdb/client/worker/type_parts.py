@@ -16,7 +16,8 @@ from chronosdb.wire.pydantic_values import is_pydantic_type
 
 def parts_of(kind: Any) -> list[Any]:
     """List a type with the types, constraints and field defaults in it, except inside models."""
-    found, todo = {}, [kind]
+    found = {}
+    todo = [kind]
     while todo:
         one = todo.pop()
         if id(one) not in found:

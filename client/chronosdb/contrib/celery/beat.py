@@ -219,7 +219,8 @@ class Scheduler(beat.Scheduler):
             is_due, wait_ms = ask(entry.schedule, last, partial(self._is_due_after, entry))
         except Exception:
             log.exception("beat: cannot tell whether %s is due, and asks again later", entry.name)
-            is_due, wait_ms = False, None
+            is_due = False
+            wait_ms = None
         now_ms = self._now_ms()
         if is_due:
             due_ms = now_ms = max(now_ms, progress.last_ms + 1)

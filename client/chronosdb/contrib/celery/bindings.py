@@ -56,7 +56,9 @@ class Bindings:
 
     def add(self, binding: Binding) -> None:
         """Store a binding, unless it exists."""
-        name, key, payload = _id(binding), _key(binding.exchange), json.dumps(binding._asdict())
+        name = _id(binding)
+        key = _key(binding.exchange)
+        payload = json.dumps(binding._asdict())
         create = partial(ensure_topic, self._db, self._topic, {"max_delay_ms": _NEVER_MS})
         found = or_create(partial(self._db.get, self._topic, name, key=key), create)
         if found is None or found.state != "pending" or found.payload != payload.encode():

@@ -148,7 +148,8 @@ class Broker:
         Raises:
             ChannelError: no queue is bound for it, and it is more than a notice to any listeners.
         """
-        exchange, routing_key = envelope.exchange, envelope.routing_key
+        exchange = envelope.exchange
+        routing_key = envelope.routing_key
         if not exchange:
             self._publish_to(routing_key, envelope, send_id)
             return
@@ -193,7 +194,8 @@ class Broker:
 
     def _route_offline(self, envelope: Envelope, send_id: str, diversion: Diversion) -> None:
         """Route a task for the outbox if a node answers at once, or else leave that to the relay."""
-        exchange, routing_key = envelope.exchange, envelope.routing_key
+        exchange = envelope.exchange
+        routing_key = envelope.routing_key
         own = [binding for binding in list(self.unstored) if binding.exchange == exchange]
         if now_s() >= self._unasked_until_s:
             try:

@@ -160,7 +160,8 @@ class Channel(StdChannel):
         **flags: Any,
     ) -> Declared:
         """Create a queue unless it exists, and count its messages that are due."""
-        broker, arguments = self.broker, arguments or {}
+        broker = self.broker
+        arguments = arguments or {}
         short_lived = bool(flags.get("exclusive") or flags.get("auto_delete") or not queue)
         queue = queue or f"amq.gen-{new_id()}"
         if passive:
@@ -274,7 +275,8 @@ class Channel(StdChannel):
     ) -> None:
         """Send a message, and return once it is on disk."""
         envelope, send_id = message
-        envelope.exchange, envelope.routing_key = exchange or "", routing_key or ""
+        envelope.exchange = exchange or ""
+        envelope.routing_key = routing_key or ""
         self.broker.publish(envelope, send_id, mandatory=mandatory)
 
     # ---- consuming ---------------------------------------------------------------------------
@@ -324,8 +326,10 @@ class Channel(StdChannel):
 
     def _subscribe(self, tag: str, topics: Iterable[str]) -> None:
         """Subscribe a consumer to those of the topics that belong to its queue."""
-        queues, consumer = self.broker.queues, self._consumers[tag]
-        rank, base = queues.priorities(consumer.queue).rank, self.broker.names.queue(consumer.queue)
+        queues = self.broker.queues
+        consumer = self._consumers[tag]
+        rank = queues.priorities(consumer.queue).rank
+        base = self.broker.names.queue(consumer.queue)
         bands = [band for name, band in map(split_band, topics) if name == base]
         reserves = is_task_consumer(consumer.callback) and not consumer.no_ack
         for band in sorted(bands, key=rank):
@@ -364,10 +368,12 @@ class Channel(StdChannel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
         """Return a queue's next message, or None if it has none."""
-        queues, mailbox = self.broker.queues, self.broker.mailboxes.get(queue)
+        queues = self.broker.queues
+        mailbox = self.broker.mailboxes.get(queue)
         if mailbox is not None:
             return self._from_mailbox(mailbox, no_ack=no_ack)
-        topics, rank = queues.topics(queue), queues.priorities(queue).rank
+        topics = queues.topics(queue)
+        rank = queues.priorities(queue).rank
         for topic in sorted(topics, key=lambda one: rank(topics[one])):
             while queues.waiting(topic) and (lease := self._leases.get(topic, _GET_S)):
                 if (message := self._from_lease(lease, no_ack=no_ack)) is not None:
@@ -462,7 +468,8 @@ class Channel(StdChannel):
         try:
             envelope = Envelope.decode(lease.event.payload)
         except ValueError as error:
-            name, topic = lease.event.message_id, lease.feed.topic
+            name = lease.event.message_id
+            topic = lease.feed.topic
             log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
             self._leases.reject(lease, str(error))
             return None

@@ -97,9 +97,13 @@ def _before_send(sender: str, body: Any, headers: Mapping[str, Any], **_: object
         _current.set(_Send())
         return
     if isinstance(body, Mapping):  # Task protocol 1 has all fields in the body.
-        fields, arguments, following = body, body.get("args") or (), body
+        fields = body
+        arguments = body.get("args") or ()
+        following = body
     else:
-        fields, arguments, following = headers, body[0], body[2]
+        fields = headers
+        arguments = body[0]
+        following = body[2]
     # This task waits for a chord's header, and then sends the body that it has as an argument.
     chord_body = _ids(arguments[1:2]) if sender == _CHORD_UNLOCK else set()
     successors = list(_successors(request))

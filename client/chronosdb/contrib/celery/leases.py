@@ -48,7 +48,10 @@ class Feed:
         wake: Callable[[], None],
         slots: int | None = None,
     ) -> None:
-        self.topic, self.tag, self.rank, self.capacity = topic, tag, rank, capacity
+        self.topic = topic
+        self.tag = tag
+        self.rank = rank
+        self.capacity = capacity
         self.reserves = slots is not None
         #: Whether a poll may return events.
         self.ready = True
@@ -203,7 +206,8 @@ class Leases:
 
     def start(self, lease: Lease, *, ack: bool) -> bool:
         """Return whether a reserved message may start; see `Delivery.start`. Safe in any thread."""
-        lease.started, event = True, lease.event
+        lease.started = True
+        event = lease.event
         try:
             may_start = event.start(ack=ack)
         except ChronosError as error:
@@ -278,7 +282,9 @@ class Leases:
                 self._held[identity] = lease = Lease(identity, feed, event, not feed.reserves)
                 return lease
             # A lost connection or a failover ended the lease. The task goes on under the new one.
-            lost, lease.feed, lease.event = lease.event, feed, event
+            lost = lease.event
+            lease.feed = feed
+            lease.event = event
         if lease.started:
             event.start()
         lost.release()

@@ -103,7 +103,9 @@ class Mailbox:
     def purge(self) -> int:
         """Discard all messages, and return their number."""
         with self._lock:
-            count, self._payloads, self._nbytes = len(self._payloads), deque(), 0
+            count = len(self._payloads)
+            self._payloads = deque()
+            self._nbytes = 0
         return count
 
     def fail(self, reason: str) -> None:

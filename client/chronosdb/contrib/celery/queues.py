@@ -171,7 +171,8 @@ class Queues:
         return sum(map(self._purge, self.topics(queue)))
 
     def _purge(self, topic: str) -> int:
-        pending, waiting = self._db.cancel_where(topic), self.waiting(topic, exact=True)
+        pending = self._db.cancel_where(topic)
+        waiting = self.waiting(topic, exact=True)
         if not waiting:
             return pending
         try:

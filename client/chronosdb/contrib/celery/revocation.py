@@ -40,7 +40,8 @@ def revoked_ids(envelope: Envelope) -> list[str]:
     if not envelope.exchange.endswith(".pidbox") or "ticket" in envelope.headers:
         return []
     # Any serializer is safe here, because this process has just encoded the body.
-    kind, encoding = envelope.content_type or "", envelope.content_encoding or ""
+    kind = envelope.content_type or ""
+    encoding = envelope.content_encoding or ""
     command = loads(envelope.body, kind, encoding, force=True)
     if not isinstance(command, dict) or command.get("method") not in {"revoke", "terminate"}:
         return []
@@ -84,7 +85,8 @@ class Revocations:
         with self._lock:
             try:
                 for note in self._db.replay(self._topic, token=self._token):
-                    name, self._token = note.payload.decode(errors="replace"), note.token
+                    name = note.payload.decode(errors="replace")
+                    self._token = note.token
                     self._noted[name] = max(self._noted.pop(name, 0), note.published_ts)
             except (NotFound, InvalidArgument):  # The topic is missing, or was created anew.
                 self._token = None
@@ -120,7 +122,8 @@ class Revocations:
         story = self._db.story(topic, name)
         if story is None or "send_id" not in (meta := story.event.meta) or meta.get("revoked"):
             return None
-        outcome, send_id = story.of(GROUP), str(meta["send_id"])
+        outcome = story.of(GROUP)
+        send_id = str(meta["send_id"])
         if story.event.state == "fired" and (outcome is None or outcome.state not in _UNFINISHED):
             return None
         if not self._withdraw(topic, name, story.event.key):

@@ -42,7 +42,10 @@ class Transport(base.Transport):
     implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
     connection_errors = (
         *base.Transport.connection_errors,
-        *(ConnectionLost, NotLeader, Overloaded, Timeout),
+        ConnectionLost,
+        NotLeader,
+        Overloaded,
+        Timeout,
     )
     recoverable_connection_errors = connection_errors
 
@@ -51,7 +54,9 @@ class Transport(base.Transport):
         watch_sends()  # In case Celery was imported after this module.
         # Celery hides `password` but shows `hostname`, and the client itself tries each node.
         client.hostname, token = join_urls([client.hostname or "", *client.alt])
-        client.password, client.alt, client.cycle = token or client.password, [], None
+        client.password = token or client.password
+        client.alt = []
+        client.cycle = None
         self._options = options = client.transport_options
         self._token = client.password
         self._settings = read_settings(
@@ -124,7 +129,9 @@ class Transport(base.Transport):
     def open_waker(self) -> Waker:
         """Return the descriptor that says when `drain_events` may find a message."""
         if self._process != os.getpid():  # A parent's descriptors and event loop are its own.
-            self._process, self._waker, self._loop = os.getpid(), None, None
+            self._process = os.getpid()
+            self._waker = None
+            self._loop = None
         self._waker = self._waker or Waker()
         return self._waker
 

@@ -109,7 +109,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             ChronosError: no node has confirmed the task.
         """
         self.validate_task(task)
-        framework, topic = framework_of(task), self.topics.of(task.queue_name, task.priority)
+        framework = framework_of(task)
+        topic = self.topics.of(task.queue_name, task.priority)
         result = records.ready(task, new_result_id(topic), args, kwargs, self.alias)
         records.update(result, enqueued_at=timezone.now())
         due = task.run_after

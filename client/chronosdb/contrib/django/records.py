@@ -104,7 +104,8 @@ def update(result: Any, **fields: object) -> None:
 
 def fail(result: Any, error: BaseException) -> None:
     """Mark a result as failed. A long traceback loses its middle, and earlier ones their start."""
-    text, half = "".join(traceback.format_exception(error)), _TRACEBACK_CHARS_MAX // 2
+    text = "".join(traceback.format_exception(error))
+    half = _TRACEBACK_CHARS_MAX // 2
     if len(text) > _TRACEBACK_CHARS_MAX:
         text = f"{text[:half]}\n…\n{text[-half:]}"
     path = f"{type(error).__module__}.{type(error).__qualname__}"

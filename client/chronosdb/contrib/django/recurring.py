@@ -74,7 +74,8 @@ def _arguments(backend: Backend, name: object, entry: object) -> dict[str, Any]:
         raise ValueError(f"{unknown[0]!r} is unknown; use {', '.join(_KEYS)}")
     if ("cron" in entry) == ("every" in entry):
         raise ValueError("it needs either 'cron' or 'every'")
-    args, kwargs = entry.get("args", ()), entry.get("kwargs", {})
+    args = entry.get("args", ())
+    kwargs = entry.get("kwargs", {})
     if not (isinstance(args, list | tuple) and isinstance(kwargs, Mapping)):
         raise TypeError("'args' must be a list, and 'kwargs' a dict")
     framework_of(task := import_string(entry["task"]))

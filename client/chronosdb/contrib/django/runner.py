@@ -110,7 +110,9 @@ class Runner:
         return (event.attempt - 1) * _OFFER_S < max(least_s, self._backend.config.unknown_task_wait)
 
     def _run(self, result: Any, event: SyncDelivery) -> None:
-        task, framework, sender = result.task, framework_of(result.task), type(self._backend)
+        task = result.task
+        framework = framework_of(result.task)
+        sender = type(self._backend)
         context = [framework.base.TaskContext(task_result=result)] if task.takes_context else []
         spans.describe(task.module_path)
         has_returned = False
@@ -151,10 +153,15 @@ class Runner:
         self, result: Any, event: SyncDelivery, error: BaseException, delay_s: float
     ) -> None:
         """Save a failed attempt, and have the task delivered again after its backoff."""
-        failures, config = len(result.errors), self._backend.config
+        failures = len(result.errors)
+        config = self._backend.config
         _log.warning(
             "task %r (%s) failed in attempt %d of %d, and runs again in %.3g s",
-            *(result.id, result.task.module_path, failures, config.max_attempts, delay_s),
+            result.id,
+            result.task.module_path,
+            failures,
+            config.max_attempts,
+            delay_s,
             exc_info=error,
         )
         records.update(result, status="READY", finished_at=None)

@@ -49,7 +49,8 @@ class _Tracing:
             publication.add_headers(_current_headers())
             yield
             return
-        events, attributes = publication.events, dict[str, str | int]()
+        events = publication.events
+        attributes = dict[str, str | int]()
         if len(events) > 1:
             attributes[names.BATCH_SIZE] = len(events)
         else:

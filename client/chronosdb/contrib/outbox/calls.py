@@ -87,7 +87,8 @@ def _change(connection: object, verb: Verb, topic: str, message_id: object, **op
 def _insert(
     connection: object, verb: Verb, topic: str, payload: bytes | str | None, **options: Any
 ) -> str:
-    table, event = Table(adapt(connection)), prepare_event(topic, payload, **options)
+    table = Table(adapt(connection))
+    event = prepare_event(topic, payload, **options)
     assert event.message_id is not None
     if "\0" in event.message_id:
         raise InvalidArgument("a message_id in the outbox cannot contain NUL, which SQL text lacks")

@@ -84,7 +84,8 @@ def run(app: App, dsn: str, poll_ms: int, http: str | None) -> None:
 def status(app: App, dsn: str) -> None:
     """Show the backlog, and the first 100 parked rows with their reasons."""
     with _table(dsn) as table:
-        backlog, parked = table.backlog(), table.parked(_PARKED_SHOWN)
+        backlog = table.backlog()
+        parked = table.parked(_PARKED_SHOWN)
     if app.json:
         app.output.json(backlog._asdict() | {"parked_rows": [row._asdict() for row in parked]})
         return

@@ -171,9 +171,16 @@ class Table:
             self._sql(
                 "INSERT INTO chronos_outbox (created_ms, verb, topic, message_id, key, meta,"
                 " payload, due_ms, relative, expires_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                *(_now_ms(), str(verb), topic, event.message_id, event.key),
+                _now_ms(),
+                str(verb),
+                topic,
+                event.message_id,
+                event.key,
                 _encode_meta(event.meta) if event.meta else b"",
-                *(event.payload, event.schedule_ts, event.relative, event.expires_ts),
+                event.payload,
+                event.schedule_ts,
+                event.relative,
+                event.expires_ts,
             )
         except Exception as error:
             if "no such table" in str(error) or '"chronos_outbox" does not exist' in str(error):

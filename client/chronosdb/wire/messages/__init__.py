@@ -56,10 +56,24 @@ else:
     ServerMessage = reduce(operator.or_, (kind for kind in _KINDS if kind.sender != "client"))
     __all__ = [  # noqa: PLE0604
         *_STRUCTS,
-        *("Count", "Credits", "Key", "Millis", "Name", "PartitionId", "Reason", "ReleaseCause"),
-        *("RequestId", "SubscriptionId", "ClientMessage", "ServerMessage"),
-        *("LARGE_TAGS", "NEEDS_LEVEL_1", "REDRIVE_GROUP"),
-        *("decode_from_client", "decode_from_server", "encode"),
+        "Count",
+        "Credits",
+        "Key",
+        "Millis",
+        "Name",
+        "PartitionId",
+        "Reason",
+        "ReleaseCause",
+        "RequestId",
+        "SubscriptionId",
+        "ClientMessage",
+        "ServerMessage",
+        "LARGE_TAGS",
+        "NEEDS_LEVEL_1",
+        "REDRIVE_GROUP",
+        "decode_from_client",
+        "decode_from_server",
+        "encode",
     ]
 
 #: The tags of the messages that may exceed MAX_CONTROL_FRAME_BYTES.

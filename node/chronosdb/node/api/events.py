@@ -68,7 +68,8 @@ def encode_placement(placement: Placement) -> m.Published:
         return m.Published(NO_REQUEST, placement.first_offset)
     assert placement.duplicates is not None
     offsets = array("q", placement.offsets).tobytes()
-    duplicates, states = bytes(placement.duplicates), bytes(map(STATES.index, placement.states))
+    duplicates = bytes(placement.duplicates)
+    states = bytes(map(STATES.index, placement.states))
     return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states)
 
 

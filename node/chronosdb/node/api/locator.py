@@ -67,13 +67,13 @@ class Locator:
 
     async def route(self, topic: TopicInfo, effects: Effects) -> dict[int, list[int]]:
         """Return the indices of the effects that each partition must apply."""
-        batch, count = effects.batch, topic.partitions
-        ids, changes = (
-            batch.ids(),
-            [i for i, verb in enumerate(effects.verbs) if verb in CHANGES],
-        )
+        batch = effects.batch
+        count = topic.partitions
+        ids = batch.ids()
+        changes = [i for i, verb in enumerate(effects.verbs) if verb in CHANGES]
         searches = {i: IdSearch(batch.key(i), ids[i], count) for i in changes}
-        at_home, elsewhere = set[int](), defaultdict[int, list[int]](list)
+        at_home = set[int]()
+        elsewhere = defaultdict[int, list[int]](list)
         if searches:
             silent = set[str]()
             at_home = {i for i, _ in (await self._at_home(topic, batch, changes, silent)).places}
@@ -98,7 +98,8 @@ class Locator:
         """Return, by partition, the cancels of replaced events that are outside their homes."""
         if not self.may_be_displaced(topic) or REPLACEMENTS.isdisjoint(effects.verbs):
             return {}
-        batch, silent = effects.batch, set[str]()
+        batch = effects.batch
+        silent = set[str]()
         rows = [i for i, verb in enumerate(effects.verbs) if verb in REPLACEMENTS]
         at_home = await self._at_home(topic, batch, rows, silent)
         # A replacement that its home will refuse must not cancel anything.
@@ -113,13 +114,17 @@ class Locator:
 
     async def dropped(self, topic: TopicInfo, effects: Effects) -> list[bytes]:
         """Return the ids of the publishes that will store nothing, because of an event that ended."""
-        batch, ids = effects.batch, effects.batch.ids()
+        batch = effects.batch
+        ids = effects.batch.ids()
         rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.PUBLISH]
         found = await self._at_home(topic, batch, rows, set())
         # Only these few rows are worth sending with their payloads.
-        whole, rows = effects.unpacked()[0].batch, sorted(found.ended)
+        whole = effects.unpacked()[0].batch
+        rows = sorted(found.ended)
         compared = await self._at_home(topic, whole, rows, set(), is_whole=True)
-        known, cancelled, dropped = {i for i, _ in found.places}, set[bytes](), []
+        known = {i for i, _ in found.places}
+        cancelled = set[bytes]()
+        dropped = []
         for i, verb in enumerate(effects.verbs):
             if verb == Verb.CANCEL:
                 cancelled.add(ids[i])
@@ -174,14 +179,17 @@ class Locator:
         """Search some partitions. `silent` collects the nodes that failed, which are not asked again."""
         if not rows:
             return _Found([], set(), set(), [])
-        router, unknown = self._broker.router, set(partitions)
+        router = self._broker.router
+        unknown = set(partitions)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for index in sorted(unknown):
             with suppress(ChronosError):
                 await self._broker.ensure_open(topic.name, index)
                 by_leader[router.leader(topic.name, index)].append(index)
         wanted = (batch.select(rows) if is_whole else _bare(batch, rows)).blob
-        found, ended, taken = list[tuple[int, int]](), set[int](), set[int]()
+        found = list[tuple[int, int]]()
+        ended = set[int]()
+        taken = set[int]()
 
         async def ask(node: str, led: list[int]) -> None:
             request = FindEvents(topic.name, topic.partitions, led, wanted, at_home, is_whole)
@@ -207,7 +215,8 @@ class Locator:
 
     async def _serve(self, _peer: str, request: FindEvents) -> EventsFound:
         batch = EventBatch(request.batch)
-        ids, keys = batch.ids(), [batch.key(i) for i in range(batch.count)]
+        ids = batch.ids()
+        keys = [batch.key(i) for i in range(batch.count)]
         by_home: defaultdict[int, list[int]] = defaultdict(list)
         for i, message_id in enumerate(ids):
             by_home[partition_for(keys[i], message_id, request.partition_count)].append(i)
@@ -256,7 +265,8 @@ async def _compared(
     partition: Partition, batch: EventBatch, offsets: dict[int, int]
 ) -> list[Existing]:
     """Compare some rows of a batch with the stored events at their offsets."""
-    rows, found = iter(offsets), list[Existing]()
+    rows = iter(offsets)
+    found = list[Existing]()
 
     def collect(_first: int, page: Page) -> None:
         found.extend(Existing.of(batch, next(rows), page.batch, j) for j in range(page.batch.count))

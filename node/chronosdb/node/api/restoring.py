@@ -65,12 +65,16 @@ class Restorer:
         scan = CancelScan(history, start, start.until, span, follows=False, token=token)
         found = await scan.step()
         counts = Counter[str]()
-        at_ms, mark, has_ended = scan.at_ms, scan.mark, scan.has_ended
+        at_ms = scan.at_ms
+        mark = scan.mark
+        has_ended = scan.has_ended
         if len(found.offsets):
             batch = await _read(leader, found.offsets)
             if batch.count < len(found.offsets):
-                last, has_ended = batch.count - 1, False
-                at_ms, mark = found.times_ms.item(last), found.marks.item(last)
+                last = batch.count - 1
+                has_ended = False
+                at_ms = found.times_ms.item(last)
+                mark = found.marks.item(last)
             counts = await self._restore_page(leader, request, found, batch)
         if not request.has_filter:
             counts["forgotten"] += sum(one <= mark for one in found.deleted)
@@ -87,7 +91,8 @@ class Restorer:
     ) -> Counter[str]:
         """Restore what can be restored of `published`, the first events of `found`; count outcomes."""
         batch = await _with_latest_dues(leader, found.offsets, published)
-        offsets, ids = found.offsets[: batch.count].tolist(), batch.ids()
+        offsets = found.offsets[: batch.count].tolist()
+        ids = batch.ids()
         # Only an undo leaves alone the events that were cancelled again.
         undone = [
             cancel_receipts.Cancelled(offset, batch.key(row), found.marks.item(row))
@@ -97,13 +102,15 @@ class Restorer:
         barred = await leader.read(find_barred, leader.receipts)
         holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
-        schedules, now_ms = self._metadata.view.schedules, leader.now_ms
+        schedules = self._metadata.view.schedules
+        now_ms = leader.now_ms
         window_start_ms = leader.times.before(now_ms - leader.dedup_window_ms)
 
         def outcome(row: int) -> str | None:
             if not leader.may_show(offsets[row]):
                 return None if request.has_filter else "erased"
-            due_ms, expires_ms = batch.due[row], batch.expires(row)
+            due_ms = batch.due[row]
+            expires_ms = batch.expires(row)
             if request.key not in {None, batch.key(row)}:
                 return None
             if not request.start_ms <= due_ms < request.end_ms:
@@ -153,7 +160,8 @@ class Restorer:
 
 async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
     """Read as many of the events as fit into one record."""
-    nbytes, builder = min(_PAGE_BYTES, leader.transaction_bytes // 2), BatchBuilder()
+    nbytes = min(_PAGE_BYTES, leader.transaction_bytes // 2)
+    builder = BatchBuilder()
     is_full = False
     while builder.count < len(offsets) and not is_full:
         for page in await leader.events.pages(offsets[builder.count :], nbytes):

@@ -77,7 +77,8 @@ class Service:
     def __init__(self, backend: Backend, authenticator: Authenticator | None) -> None:
         self._backend = backend
         self._authenticator = authenticator
-        self.input, self.output = backend.input, backend.output
+        self.input = backend.input
+        self.output = backend.output
         self.requires_login = authenticator is not None
         #: The policy of sessions that have not logged in.
         self.policy = LoginRequired() if self.requires_login else Policy()

@@ -198,7 +198,8 @@ class Transactions:
         _check_size(all_effects)
         if len({one.topic for one in all_effects}) < len(all_effects):
             raise InvalidArgument("a transaction must list all its effects on a topic together")
-        checked, copies = [], 0
+        checked = []
+        copies = 0
         for one in all_effects:
             topic = self._broker.topic(one.topic)
             effects, max_wait_ms = _decoded(one)
@@ -250,7 +251,8 @@ def decode_leases(raw: memoryview) -> list[tuple[int, int, int]]:
 
 
 def _check_size(effects: Sequence[m.TopicEffects]) -> None:
-    count, nbytes = sum(len(one.verbs) for one in effects), sum(len(one.batch) for one in effects)
+    count = sum(len(one.verbs) for one in effects)
+    nbytes = sum(len(one.batch) for one in effects)
     check_transaction_size(len(effects), count, nbytes)
 
 

@@ -90,12 +90,12 @@ class ClusterMode:
         self._cluster = cluster
         self._me = me = cluster.bootstrap_record.node_id
         self.cluster_id = cluster.bootstrap_record.cluster_id
-        calls, options = cluster.calls, _controller_options(config)
+        calls = cluster.calls
+        options = _controller_options(config)
         data_dir = DataDir(config.data_dir)
         fences = Fences(env.disk, join(directory, "fences"))
         watermarks = Watermarks(env.disk, data_dir.watermarks)
-        file_identity = env.disk.file_identity(bootstrap_record_path(data_dir))
-        self._guard = RollbackGuard(env, watermarks, fences, file_identity)
+        self._guard = _rollback_guard(env, data_dir, watermarks, fences)
         self._quarantine = QuarantineMonitor(env, data_dir.partitions)
         self.metadata = metadata = Metadata(env, directory, me, cluster, self._guard)
         self._finalizer = Finalizer(env, config, metadata, cluster)
@@ -163,7 +163,8 @@ class ClusterMode:
             ConfigError: the cluster secret is unusable.
             OSError: the peer address cannot be bound.
         """
-        secret, listen = read_secret(env, config), config.peer_listen
+        secret = read_secret(env, config)
+        listen = config.peer_listen
         with address_in_errors(str(listen)):
             listeners = await env.network.listen(listen.host, listen.port)
         # The address may have changed since the first start wrote the bootstrap record.
@@ -179,7 +180,8 @@ class ClusterMode:
         named = peer_addresses(config.join, bootstrap_record.node_id)
         of_workers = is_worker(env.disk, config.data_dir)
         peers = Peers(me, tls.network(workers=of_workers), env.random, named)
-        calls, listeners = RpcEndpoint(peers, env.random), tls.wrap(listeners, TLS_REQUIRED)
+        calls = RpcEndpoint(peers, env.random)
+        listeners = tls.wrap(listeners, TLS_REQUIRED)
         needs_all = config.bootstrap != "majority"
         founding = Founding(env.disk, directory, bootstrap_record, peers, needs_all=needs_all)
         cluster = Cluster(
@@ -272,7 +274,8 @@ class ClusterMode:
         return self.heartbeats.has_slow_disk
 
     async def metrics(self) -> Sequence[Metric]:
-        metadata, peers = self.metadata, self._cluster.peers
+        metadata = self.metadata
+        peers = self._cluster.peers
         view = metadata.view
         others = [
             name for name, node in view.nodes.items() if name != self._me and not node.has_left
@@ -335,7 +338,8 @@ class ClusterMode:
                 incarnation = await register_incarnation(
                     self.metadata, self._me, address, self._guard.check_incarnation
                 )
-                rack, known = self._config.rack, self.metadata.view.nodes[self._me]
+                rack = self._config.rack
+                known = self.metadata.view.nodes[self._me]
                 if rack not in {"", known.rack}:
                     where = self._cluster.bootstrap_record.address
                     await self.metadata.submit(AdmitNode(self._me, where, rack))
@@ -445,6 +449,13 @@ class ClusterMode:
             identity.topic, identity.topic_id, index, base.version, isr
         )
         return None if topic is None else assignment_of(topic, index)
+
+
+def _rollback_guard(
+    env: Environment, data_dir: DataDir, watermarks: Watermarks, fences: Fences
+) -> RollbackGuard:
+    file_identity = env.disk.file_identity(bootstrap_record_path(data_dir))
+    return RollbackGuard(env, watermarks, fences, file_identity)
 
 
 def _note_loss(fences: Fences, logs: Collection[str], why: str) -> None:

@@ -167,7 +167,8 @@ class Node:
             RemovedFromCluster: this node has been removed from its cluster.
             OSError: an address or directory is unavailable.
         """
-        env, config = self._env, self._config
+        env = self._env
+        config = self._config
         env.disk_watch.now_s = trio.lowlevel.current_clock().current_time
         self._admin_token = read_admin_token(env.disk, config.admin_token_file)
         data_dir = DataDir(config.data_dir)
@@ -249,7 +250,8 @@ class Node:
         load = LoopLoad(opener.loop.senders, opener.loop.lateness)
         backend = self._backend(identity, mode, broker, server, load)
         self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
-        scheduler, overview = backend.schedules.scheduler, backend.admin.overview
+        scheduler = backend.schedules.scheduler
+        overview = backend.admin.overview
         scrubber = self._scrubber(mode, overview)
         self._add_checks(overview, identity, broker, load)
         overview.add_check(partial(silent_member_notices, backend.consumers))
@@ -262,7 +264,8 @@ class Node:
                 nursery.start_soon(load.run, driver)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, backend, server, scrubber, load)
-            drained, ended = trio.Event(), trio.Event()
+            drained = trio.Event()
+            ended = trio.Event()
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
@@ -337,7 +340,9 @@ class Node:
         self, mode: NodeMode, backend: Backend, opener: PartitionOpener, server: Server
     ) -> list[Callable[[], Awaitable[None]]]:
         """Connect retention, topic settings and group controls to partitions; return their tasks."""
-        broker, clock, senders = backend.broker, self._env.clock, opener.loop.senders
+        broker = backend.broker
+        clock = self._env.clock
+        senders = opener.loop.senders
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         steering = Steering(
@@ -418,7 +423,9 @@ class Node:
     def _backend(
         self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad
     ) -> Backend:
-        env, metadata, fanout = self._env, mode.metadata, mode.fanout
+        env = self._env
+        metadata = mode.metadata
+        fanout = mode.fanout
         consumers = Consumers(
             broker, mode.owners, self._config.lease_grace_ms, self._config.reconnect_grace_ms
         )

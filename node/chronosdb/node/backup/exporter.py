@@ -66,11 +66,9 @@ class Exporter:
         partition = self._leader(name)
         history = partition.history()
         # Read together: records that retention carried forward before `start` moved are below the end.
-        start, end_lsn, epoch = (
-            history.log.segments()[0].start,
-            history.end_lsn,
-            history.state.epoch,
-        )
+        start = history.log.segments()[0].start
+        end_lsn = history.end_lsn
+        epoch = history.state.epoch
         digest = _redrive_digest(partition)
         if request.pause_ms is not None:
             partition.relay_gate.pause(request.pause_ms)

@@ -76,7 +76,8 @@ def plan_recovery(env: Environment, path: str) -> Iterator[RecoveryPlan]:
         BackupError: the directory does not belong to a cluster member, or a log is corrupt.
         Locked: its node is running.
     """
-    disk, data_dir = env.disk, DataDir(path)
+    disk = env.disk
+    data_dir = DataDir(path)
     RESTORING.check(disk, path)
     read_identity(env, data_dir)  # Refuses a feature level whose commands this version would skip.
     bootstrap_record = read_bootstrap_record(disk, bootstrap_record_path(data_dir))
@@ -116,7 +117,9 @@ def recover(env: Environment, plan: RecoveryPlan) -> None:
 
     The node becomes the only Raft voter and the only replica of every partition.
     """
-    disk, data_dir, me = env.disk, plan.data_dir, plan.bootstrap_record.node_id
+    disk = env.disk
+    data_dir = plan.data_dir
+    me = plan.bootstrap_record.node_id
     known = {name: NodeInfo(name, "", 0) for name in plan.removed} | dict(plan.view.nodes)
     nodes = [
         replace(node, state=NodeState.FENCED if name == me else NodeState.LEFT)
@@ -191,7 +194,8 @@ class _Inspector:
         return Survivor(partition, condition, epoch, log.next_offset, log.last_ts_ms or None)
 
     def _condition(self, topic: TopicInfo, partition: PartitionId, end_lsn: int) -> Condition:
-        marks, trust = self._watermarks, self._fences.trust(partition.directory)
+        marks = self._watermarks
+        trust = self._fences.trust(partition.directory)
         synced_lsn = 0 if marks is None else marks.cell(partition.log_id, Mark.SYNCED_LSN).value
         if trust is Trust.INCOMPLETE or end_lsn < synced_lsn or self._journal.damage:
             return Condition.INCOMPLETE

@@ -185,7 +185,8 @@ def _replication(topic: TopicInfo) -> int:
 
 def _warnings(original: ClusterView, view: ClusterView) -> Iterator[str]:
     for name, topic in sorted(view.topics.items()):
-        before, now = _replication(original.topics[name]), _replication(topic)
+        before = _replication(original.topics[name])
+        now = _replication(topic)
         if now < before:
             yield f"the replication of topic {name} was lowered from {before} to {now}"
         elif now == 1 < len(view.nodes):

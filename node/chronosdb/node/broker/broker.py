@@ -200,7 +200,8 @@ class Broker:
 
     def log_sizes(self) -> dict[tuple[str, int], int]:
         """Return the bytes in each log that this node leads or follows, by topic and partition."""
-        manager, sizes = self._partition_manager, {}
+        manager = self._partition_manager
+        sizes = {}
         for info in self.topics():
             for index in range(info.partitions):
                 if replica := manager.leading(info, index) or manager.following(info, index):

@@ -183,7 +183,8 @@ class DeadLetterPublisher:
         Raises:
             ChronosError: the first event cannot be read; it was moved to the back of the queue.
         """
-        route, letters = lane.route, lane.letters.take(lane.batch_size)
+        route = lane.route
+        letters = lane.letters.take(lane.batch_size)
         if route.target is None and partitions == 1:  # No need to read the keys.
             self._enqueue(route._replace(target=0), letters)
             return {}
@@ -239,7 +240,8 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
     for (letter, (batch, i), offset, _), run in zip(found, runs, strict=False):
         if wants(letter):
-            group, expires_ms = source.group(letter.group), batch.expires(i)
+            group = source.group(letter.group)
+            expires_ms = batch.expires(i)
             if not source.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
             elif expires_ms is not None and expires_ms <= group.host.clock_ms():

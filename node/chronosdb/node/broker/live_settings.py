@@ -45,7 +45,8 @@ class LiveSettings:
         """Apply setting changes until cancelled."""
         seen = None
         while True:
-            changed, topics = self._metadata.changed, self._metadata.view.topics
+            changed = self._metadata.changed
+            topics = self._metadata.view.topics
             if topics is not seen:
                 seen = topics
                 for partition, applied in self._applied.items():
@@ -59,7 +60,8 @@ class LiveSettings:
         return group is not None and group.mode == "kafka"
 
     def _apply(self, partition: Partition) -> None:
-        topic, defaults = self._metadata.view.topics.get(partition.id.topic), self._defaults
+        topic = self._metadata.view.topics.get(partition.id.topic)
+        defaults = self._defaults
         if topic is None or topic.id != partition.id.topic_id:
             return
         self._applied[partition] = settings = topic.settings

@@ -169,7 +169,8 @@ class Relay:
             self._lanes.open((source, target), _Lane(source, target))
 
     async def _drain(self, lane: _Lane) -> None:
-        source, target = lane.source, lane.target
+        source = lane.source
+        target = lane.target
         backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         warn_at_s = trio.current_time() + _WARN_S
         while lane.queue and not source.stopping:

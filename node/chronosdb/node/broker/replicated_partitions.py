@@ -93,10 +93,8 @@ class ReplicatedPartitions(PartitionManager):
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Host replicas until stopped; signal startup once all assigned replicas are open."""
         replica_manager = self._replica_manager
-        replica_manager.on_opened, replica_manager.on_deposed = (
-            self.hooks.on_opened,
-            self.hooks.on_deposed,
-        )
+        replica_manager.on_opened = self.hooks.on_opened
+        replica_manager.on_deposed = self.hooks.on_deposed
         replica_manager.on_led = self._led
         await self._env.threads.run(self._opener.remove_orphans, self._metadata.view, self._node_id)
         async with trio.open_nursery() as nursery:
@@ -230,7 +228,8 @@ class ReplicatedPartitions(PartitionManager):
         for state in [state for (of, _), state in self._states.items() if of not in topics]:
             state.desired = None
             self._reconcile_replica(state)
-        self._topics, self._addresses = topics, addresses
+        self._topics = topics
+        self._addresses = addresses
         if leaders_changed:
             self.hooks.on_leaders_changed(frozenset(leaders_changed))
 

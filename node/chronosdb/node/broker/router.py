@@ -143,7 +143,8 @@ class Router:
             NotLeader: another node leads the partition, and `forward` is false.
             ChronosError: any other failure. The request may or may not have taken effect.
         """
-        route, address = self._routes[type(request)], _address(request)
+        route = self._routes[type(request)]
+        address = _address(request)
         await self._topics.ensure_open(request.topic, request.partition)
         partition = (
             await self._topics.lookup(partial(self.here, *address))

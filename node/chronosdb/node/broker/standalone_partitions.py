@@ -61,7 +61,9 @@ class StandalonePartitions(PartitionManager):
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Host partitions until stopped; signal startup once all those with data are open."""
         view = self._metadata.view
-        guard, run, now_ms = self._guard, self._env.threads.run, self._env.clock.now_ms()
+        guard = self._guard
+        run = self._env.threads.run
+        now_ms = self._env.clock.now_ms()
         guard.forget_deleted(view)
         await run(guard.quarantine_unknown, view, self._opener.views, now_ms)
         await run(self._opener.remove_orphans, view)

@@ -71,7 +71,8 @@ def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
     """
 
     async def run(db: Client) -> Created:
-        source, progress = BackupSource(db), app.output.progress
+        source = BackupSource(db)
+        progress = app.output.progress
         with _reported(directory):
             return await create_backup(
                 Environment(), source, directory, keep=keep, quick=quick, progress=progress
@@ -96,7 +97,8 @@ def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
 def list_backups(app: App, directory: str) -> None:
     """List the backups in DIR, oldest first."""
     repository = Repository(OsDisk(), directory)
-    rows, errors = [], []
+    rows = []
+    errors = []
     for number in repository.numbers():
         try:
             manifest = repository.manifest(number)
@@ -106,7 +108,8 @@ def list_backups(app: App, directory: str) -> None:
             continue
         if app.json:
             app.output.json(_summary(manifest, view))
-        created, size = format_time(manifest.created_ms), format_bytes(manifest.size)
+        created = format_time(manifest.created_ms)
+        size = format_bytes(manifest.size)
         rows.append((number, created, manifest.cluster_id, size, _contents(view)))
     if not app.json:
         app.output.table(("BACKUP", "CREATED", "CLUSTER", "SIZE", "CONTENTS"), rows)

@@ -189,7 +189,8 @@ def replay(app: App, directory: str, *, accept_loss: bool) -> None:
     cluster node or worker starts anyway and restores its replicas from the others. A partition
     without another replica then waits for `chronos cluster transfer --unclean`.
     """
-    disk, data_dir = OsDisk(), DataDir(directory)
+    disk = OsDisk()
+    data_dir = DataDir(directory)
     if not disk.exists(data_dir.partitions) or disk.exists(bootstrap_record_path(data_dir)):
         raise Failure(
             f"{directory} is not the data directory of a standalone node without workers; other"
@@ -341,7 +342,8 @@ def _missing_logs(disk: Disk, data_dir: DataDir) -> list[str]:
 def _synced_lsn(disk: Disk, directory: str) -> int:
     """Return how far its node's watermark file says that a log was synced; 0 if it does not say."""
     partitions, _, name = abspath(directory).rpartition("/")
-    data_dir, identity = DataDir(layout.parent(partitions)), PartitionId.of_directory(name)
+    data_dir = DataDir(layout.parent(partitions))
+    identity = PartitionId.of_directory(name)
     if identity is None or data_dir.partitions != partitions:
         return 0
     return read_marks(disk, data_dir.watermarks, identity.log_id).get(Mark.SYNCED_LSN, 0)
@@ -379,5 +381,6 @@ def _described(record: Record, *, payload: bool, text: bool) -> dict[str, Any]:
 
 
 def _as_text(described: dict[str, Any]) -> str:
-    time, kind = format_time(described.pop("ts_ms")), described.pop("kind")
+    time = format_time(described.pop("ts_ms"))
+    kind = described.pop("kind")
     return f"{described.pop('lsn'):>10}  {time}  {kind:<8} {json_line(described)}"

@@ -770,7 +770,8 @@ def _tls_problems(config: Config) -> Iterator[str]:
 
 
 def _kafka_problems(config: Config) -> Iterator[str]:
-    listen, advertise = config.kafka_listen, config.kafka_advertise
+    listen = config.kafka_listen
+    advertise = config.kafka_advertise
     if listen is None:
         return
     if (advertise or listen).is_wildcard or (advertise is not None and not advertise.port):

@@ -73,7 +73,8 @@ def _split(url: str) -> tuple[Origin, str]:
             "write it like https://api.example.com, without a #fragment; percent-encode spaces"
             " and other characters than ASCII, and give the host in its xn-- form"
         )
-    scheme, digits = found[1].lower(), found[3]
+    scheme = found[1].lower()
+    digits = found[3]
     port = _ANY_PORT if digits == "*" else int(digits or _PORTS[scheme])
     if digits != "*" and not 0 < port <= 65_535:
         raise ValueError("its port must be from 1 to 65535")

@@ -154,15 +154,18 @@ class Controller:
     @property
     def eligibility(self) -> LeaderEligibility:
         """The nodes' current eligibility to lead partitions."""
-        view, now_s = self._metadata.view, trio.current_time()
-        slow, unsteady = self._disks.slow(now_s), frozenset(self.unsteady())
+        view = self._metadata.view
+        now_s = trio.current_time()
+        slow = self._disks.slow(now_s)
+        unsteady = frozenset(self.unsteady())
         return assess_eligibility(
             view, self._detector, self._skewed, now_s, slow=slow, unsteady=unsteady
         )
 
     def unsteady(self) -> dict[str, tuple[int, float]]:
         """Return the nodes that keep failing: each one's failures, and its seconds left to wait."""
-        now_s, nodes = trio.current_time(), self._metadata.view.nodes
+        now_s = trio.current_time()
+        nodes = self._metadata.view.nodes
         states = NodeState.ALIVE, NodeState.FENCED
         members = [name for name, node in nodes.items() if node.state in states]
         return {
@@ -176,7 +179,8 @@ class Controller:
 
         Return 0 if the node is silent.
         """
-        heard, now_s = self._detector.last(node), trio.current_time()
+        heard = self._detector.last(node)
+        now_s = trio.current_time()
         if heard is None or self._detector.has_timed_out(node, now_s):
             return 0.0
         if node in self._disks.slow(now_s):
@@ -264,7 +268,8 @@ class Controller:
 
         During that time, no other node can be the active controller.
         """
-        now_s, voters = trio.current_time(), self._metadata.view.voters
+        now_s = trio.current_time()
+        voters = self._metadata.view.voters
         lease_s = self._options.lease_s
         return self._detector.followed_until_s(self._me, voters, lease_s, now_s) - now_s
 
@@ -287,7 +292,8 @@ class Controller:
             await wait_until(next_tick_s(_ROUND_S))
 
     def _exclude_stall(self) -> None:
-        awaited_s, now_s = self._ran_s + _ROUND_S, trio.current_time()
+        awaited_s = self._ran_s + _ROUND_S
+        now_s = trio.current_time()
         if now_s - awaited_s > _STALL_S:
             self._detector.exclude_stall(awaited_s, now_s)
         self._ran_s = now_s
@@ -320,7 +326,8 @@ class Controller:
         await self._elect_leaders(eligibility)
 
     async def _elect_leaders(self, eligibility: LeaderEligibility) -> None:
-        view, now_s = self._metadata.view, trio.current_time()
+        view = self._metadata.view
+        now_s = trio.current_time()
         inputs = (view.version, eligibility.electable, dict(self._refused))
         if inputs == self._seen:
             return
@@ -337,7 +344,8 @@ class Controller:
         self, leaderships: Sequence[PartitionLeadership], now_s: float
     ) -> list[PartitionLeadership]:
         """Return the partitions that are due for an election attempt, least recently tried first."""
-        open_, before_s = {leadership.key for leadership in leaderships}, self._held_s
+        open_ = {leadership.key for leadership in leaderships}
+        before_s = self._held_s
         held_s = {k: s for k, s in before_s.items() if now_s - s < _RETRY_S or k in open_}
         ready = [
             leadership
@@ -352,7 +360,8 @@ class Controller:
         return due
 
     def _check_clocks(self) -> None:
-        now_s, before = trio.current_time(), self._skewed
+        now_s = trio.current_time()
+        before = self._skewed
         readings = self._detector.readings(now_s)
         found = skewed_clocks(readings, self._options.max_clock_skew_ms, self._suspected_s)
         self._suspected_s = {node: self._suspected_s.get(node, now_s) for node in found}

@@ -184,7 +184,8 @@ class Elections:
         The replacement must be ready and must have all committed records. If no replica qualifies,
         the original winner stays.
         """
-        one, electable = elected[leadership], eligibility.electable
+        one = elected[leadership]
+        electable = eligibility.electable
         if one.leader == leadership.wanted:
             return  # the transfer has checked its readiness
         while not await self._is_ready(leadership, one.leader):

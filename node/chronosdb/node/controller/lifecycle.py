@@ -194,8 +194,11 @@ class HeartbeatSender:
             await changed.wait()
 
     def _send_heartbeat(self, node: str) -> None:
-        clock, unanswered = self._env.clock, self._unanswered.setdefault(node, {})
-        sent_s, sent_ms, lease_s = clock.now_s(), clock.system_ms(), self._options.lease_s
+        clock = self._env.clock
+        unanswered = self._unanswered.setdefault(node, {})
+        sent_s = clock.now_s()
+        sent_ms = clock.system_ms()
+        lease_s = self._options.lease_s
         self._heard_s = min(self._heard_s, sent_s)
         for overdue in [n for n, at_s in unanswered.items() if sent_s - at_s >= lease_s]:
             self._calls.abandon(overdue)
@@ -241,7 +244,8 @@ class HeartbeatSender:
         self._take(node, response, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:
-        now_s, disk_s = trio.current_time(), self._env.disk_watch.delay_s()
+        now_s = trio.current_time()
+        disk_s = self._env.disk_watch.delay_s()
         return Heartbeat(
             self._incarnation,
             self._metadata.leader or "",

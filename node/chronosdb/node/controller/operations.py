@@ -217,7 +217,8 @@ class Operations:
             InvalidArgument: the node has no replica of the partition.
         """
         info = await self._partition(topic, partition)
-        version, replicas = info.versions[partition], info.replicas[partition]
+        version = info.versions[partition]
+        replicas = info.replicas[partition]
         change = PartitionChange(
             topic, partition, version, to, replicas, (to,), unclean=True, anew=True
         )

@@ -82,7 +82,8 @@ class Reassigner:
             await wait_until(next_tick_s(_ROUND_S))
 
     async def _run_round(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
-        settled, gone = self._settled(eligibility), self._gone(view)
+        settled = self._settled(eligibility)
+        gone = self._gone(view)
         nodes = eligibility.electable, eligibility.assignable, eligibility.preferred
         inputs = (view.version, nodes, eligibility.slow, settled, gone)
         if inputs == self._seen:
@@ -164,7 +165,8 @@ class Reassigner:
                 )
                 await self._metadata.transfer(successors[0], once=True)
                 return
-            gone, voter = removed_voter(view), next_voter(view, eligibility, self._options.voters)
+            gone = removed_voter(view)
+            voter = next_voter(view, eligibility, self._options.voters)
             if gone is not None:
                 await self._metadata.change_voters(remove=gone)
             elif voter is not None:

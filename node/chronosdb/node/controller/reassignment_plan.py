@@ -78,7 +78,9 @@ class _Place:
 
         The first replica becomes the leader.
         """
-        name, p, version = self.topic.name, self.partition, self.topic.versions[self.partition]
+        name = self.topic.name
+        p = self.partition
+        version = self.topic.versions[self.partition]
         return PartitionChange(name, p, version, replicas[0], replicas, isr, anew=True)
 
 
@@ -146,7 +148,8 @@ def rebalanced(view: ClusterView) -> list[Move]:
     A partition stays as it is if the move would cost it a replica.
     """
     racks = eligible_racks(view)
-    places, stuck = [], []
+    places = []
+    stuck = []
     for one in _places(view):
         if one.replicas and len(racks) >= min(one.copies, len(one.replicas)):
             places.append(one)
@@ -201,7 +204,8 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
     """
     racks = {name: rack for name, rack in eligible_racks(view).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
-    moves, losses = [], []
+    moves = []
+    losses = []
     for one in _places(view):
         if node not in {*one.replicas, *one.bound_for}:
             continue
@@ -267,7 +271,9 @@ def _catches_up(topic: TopicInfo, p: int) -> bool:
 def _change(
     topic: TopicInfo, p: int, eligibility: LeaderEligibility, room: int
 ) -> PartitionChange | None:
-    target, replicas, isr = topic.target(p), topic.replicas[p], topic.isrs[p]
+    target = topic.target(p)
+    replicas = topic.replicas[p]
+    isr = topic.isrs[p]
     new = [node for node in target if node not in replicas]
     if new:
         # Copying needs a live leader and live targets.
@@ -301,7 +307,8 @@ def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[P
 
     A partition gets one entry for each in-sync replica that could take over.
     """
-    preferred, assignable = eligibility.preferred, eligibility.assignable
+    preferred = eligibility.preferred
+    assignable = eligibility.assignable
     return [
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()

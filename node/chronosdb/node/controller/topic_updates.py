@@ -60,7 +60,8 @@ async def align_dead_letter_topic(metadata: Metadata, before: TopicInfo) -> None
     `before` is the topic before the update. Stricter settings of the dead-letter topic are kept.
     """
     topics = metadata.view.topics
-    source, letters = topics.get(before.name), topics.get(before.name + SUFFIX)
+    source = topics.get(before.name)
+    letters = topics.get(before.name + SUFFIX)
     if source is None or letters is None:
         return
     settings = dict(letters.settings)

@@ -8,7 +8,8 @@ from collections.abc import Collection
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.raft import ClusterView, NodeState
 
-_FEW, _MANY = 3, 5
+_FEW = 3
+_MANY = 5
 
 
 def removed_voter(view: ClusterView) -> str | None:

@@ -67,7 +67,8 @@ def _fail_on_corruption(views: KeyValue) -> Iterator[None]:
     This happens even if code inside the block catches the store's error.
     """
     errors: list[ViewsCorrupt] = []
-    token, scope = trio.lowlevel.current_trio_token(), trio.CancelScope()
+    token = trio.lowlevel.current_trio_token()
+    scope = trio.CancelScope()
 
     def cancel(error: ViewsCorrupt) -> None:
         errors.append(error)

@@ -104,7 +104,8 @@ class GroupAdmin:
         replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
         parts = {node: reply.group for node, reply in replies.items()}
         if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
-            part, controls = parts[self._fanout.me], controls_of(info)
+            part = parts[self._fanout.me]
+            controls = controls_of(info)
             return replace(part, mode=info.mode, created_ms=info.created_ms, controls=controls)
         return merge.group(info, self._broker.topic(topic).partitions, parts)
 
@@ -227,7 +228,8 @@ class GroupAdmin:
     ) -> list[m.GroupMove]:
         hint = _FORCE_HINT
         if self._broker.group(topic, name).mode == KAFKA_MODE:
-            force, hint = False, ", because Kafka consumers would commit over the reset"
+            force = False
+            hint = ", because Kafka consumers would commit over the reset"
         async with self._locked(topic, name, force=force, hint=hint) as lock:
             moves = await self._reset_cursors(topic, name, to, lock)
         logger.info("group %s of topic %s was reset to %s", name, topic, to)

@@ -115,7 +115,8 @@ class Assigner:
     def _command(self, key: GroupKey, now_s: float) -> PutAssignment | None:
         """Return the Raft command that reassigns a group's partitions, or None if not needed."""
         view = self._metadata.view
-        topic, group = view.topics.get(key[0]), view.groups.get(key)
+        topic = view.topics.get(key[0])
+        group = view.groups.get(key)
         if topic is None or group is None or group.mode != "ordered":
             return None
         members = _members_that_fit(self._registry.members(key), {*group.owners})
@@ -163,7 +164,8 @@ def _members_that_fit(members: Collection[str], owners: Collection[str]) -> set[
 
     Members that already own partitions are preferred. Those left out get no partitions.
     """
-    free_bytes, named = _NAMES_BYTES, set()
+    free_bytes = _NAMES_BYTES
+    named = set()
     for member in sorted(members, key=lambda name: (name not in owners, name)):
         free_bytes -= len(member.encode()) + 3  # Including the length prefix.
         if free_bytes < 0:

@@ -188,7 +188,9 @@ class Consumers:
                     for p in led
                 ]
                 failed = [(p, error) for p, reply in replies if (error := await reply.get())]
-                before, led, is_new = led, self._led_of(topic), False
+                before = led
+                led = self._led_of(topic)
+                is_new = False
                 for partition, error in failed:
                     if partition in led:
                         raise error
@@ -275,7 +277,8 @@ class Consumers:
             member.gone = True
             self.silent.pop(member, None)
             key = (member.topic, member.group)
-            group, name = self._groups.get(key), self._owners.name(member)
+            group = self._groups.get(key)
+            name = self._owners.name(member)
             if group is not None and group.members.get(name) is member:
                 group.remove(name)
                 left.setdefault(key, []).append(member)
@@ -347,7 +350,8 @@ class Consumers:
         """
         orphans = []
         for key, group in list(self._groups.items()):
-            topic, info = view.topics.get(key[0]), view.groups.get(key)
+            topic = view.topics.get(key[0])
+            info = view.groups.get(key)
             if topic is None or topic.id != group.topic_id:
                 self._drop(key)
             elif info is None:
@@ -427,7 +431,8 @@ class Consumers:
 
     def _choose_owners(self, key: GroupKey, group: _Group) -> set[int]:
         """Update an ordered group's owners, and return the partitions whose owner has changed."""
-        before, indices = group.owners, sorted(group.partitions)
+        before = group.owners
+        indices = sorted(group.partitions)
         owners = self._owners.of(*key, partitions=indices, members=group.members, current=before)
         group.owners = dict(owners)
         owned: dict[str, list[Partition]] = {name: [] for name in before.values()}

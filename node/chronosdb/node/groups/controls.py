@@ -181,7 +181,8 @@ class ControlAdmin:
             await self._metadata.propagate()
 
     async def _serve_begin(self, _peer: str, message: f.BeginGroup) -> f.GroupBegun:
-        topic, group = message.topic, message.group
+        topic = message.topic
+        group = message.group
         if not self._fanout.standalone:
             # The cursor of a group that was just deleted would block retention unseen.
             await self._metadata.read()

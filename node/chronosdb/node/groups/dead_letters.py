@@ -76,7 +76,8 @@ class DeadLetters:
     ) -> m.DeadLettersRetried:
         """Retry matching letters; see `RetryDeadLetters` for the arguments."""
         require_level(self._metadata.view, FeatureLevel.V1, "retrying dead letters")
-        source, name = topic.removesuffix(SUFFIX), dead_letter_topic(topic)
+        source = topic.removesuffix(SUFFIX)
+        name = dead_letter_topic(topic)
         await self._broker.lookup(partial(self._broker.topic, source))
         if group is not None:
             await self._broker.lookup(partial(self._broker.group, source, group))
@@ -88,7 +89,8 @@ class DeadLetters:
             done = await self._router.call(
                 RetryLetters(name, index, (start, stop), ids, group, limit or MAX_PAGE_ROWS)
             )
-            retried, skipped = retried + done.retried, skipped + done.skipped
+            retried = retried + done.retried
+            skipped = skipped + done.skipped
             remaining = done.remaining + remaining[1:]
             if limit is not None:
                 break
@@ -117,7 +119,8 @@ class DeadLetters:
             NotLeader: another node has become the leader.
             Overloaded: the redrive group is being reset or deleted.
         """
-        topic, index = leader.id.topic, leader.id.partition
+        topic = leader.id.topic
+        index = leader.id.partition
         async with self._consumers.changing.exclusive((topic, REDRIVE_GROUP)):
             self._consumers.locks.check((topic, REDRIVE_GROUP))
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
@@ -129,7 +132,8 @@ class DeadLetters:
 
     async def _retry_page(self, leader: Partition, request: RetryLetters) -> m.DeadLettersRetried:
         """Retry the matching letters in one page of a partition."""
-        name, index = request.topic, request.partition
+        name = request.topic
+        index = request.partition
         if request.positions is None:
             runs = open_letters(leader, 0)
             extent = [(index, runs[0][0], runs[-1][1])] if runs else []
@@ -222,7 +226,8 @@ async def read_last_page(leader: Partition, request: ListLastLetters) -> m.DeadL
         mirrored = _first(limit, [(-stop, -start) for start, stop in runs[::-1] if start < stop])
         if not mirrored:
             return await read_page(leader, 0, 0)
-        start, count = -mirrored[-1][1], sum(stop - start for start, stop in mirrored)
+        count = sum(stop - start for start, stop in mirrored)
+        start = -mirrored[-1][1]
         page = await read_page(leader, start, count)
         if count == 1 or page.next is None or page.next >= -mirrored[0][0]:
             return replace(page, next=start if start > runs[0][0] else None)
@@ -268,7 +273,8 @@ def _target(letter: Letter, topic: TopicInfo) -> int:
 
 def _copy_of(letter: Letter, partition: int, since_ms: int | None) -> Row:
     """Return the targeted event that retries a letter of a dead-letter partition."""
-    batch, i = letter.batch, letter.row
+    batch = letter.batch
+    i = letter.row
     name = retry_id(batch.message_id(i), (partition, letter.position, letter.failed_ms), since_ms)
     return Row(name, NOW, batch.key(i) or b"", batch.meta(i), batch.payload(i), RELATIVE | TARGETED)
 

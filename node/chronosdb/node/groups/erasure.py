@@ -82,7 +82,9 @@ class Eraser:
         until_s = trio.current_time() + _REQUEST_S
         while stage < _SOURCES and trio.current_time() < until_s:
             if (info := stages[stage]) is None or index >= info.partitions:
-                stage, index, offset = stage + 1, 0, 0
+                stage = stage + 1
+                index = 0
+                offset = 0
                 continue
             own = token and b"erase %d " % stage + token
             page = await self._router.call(f.EraseKey(info.name, index, key, offset, dry_run, own))
@@ -245,7 +247,8 @@ class Eraser:
 
         Failure texts outlive the events that retention deletes, and a saved tail has lost events.
         """
-        info, index = self._broker.topic(leader.id.topic), leader.id.partition
+        info = self._broker.topic(leader.id.topic)
+        index = leader.id.partition
         is_possible = leader.history().state.trimmed_position > 0 or len(info.replicas[index]) > 1
         return is_possible and index in likely_partitions(key, info.partitions)
 

@@ -74,7 +74,8 @@ class MarkReader:
     def _block(self, block: int) -> dict[str, list[Mark]]:
         leader = self._leader
         if self._applied_lsn != leader.applied_lsn or len(self._blocks) > _BLOCKS_KEPT:
-            self._blocks, self._applied_lsn = {}, leader.applied_lsn
+            self._blocks = {}
+            self._applied_lsn = leader.applied_lsn
         if block not in self._blocks:
             self._blocks[block] = by_group(
                 leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK)
@@ -99,7 +100,8 @@ class OutcomeReader:
         marks: Sequence[Mark],
     ) -> GroupOutcome:
         """Return an event's outcome without its failures. The group must exist."""
-        leader, queue = self._leader, self._leader.queue(group)
+        leader = self._leader
+        queue = self._leader.queue(group)
         state = settled_state(leader, group, position, marks)
         if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
             name = letter_id(leader, group, leader.groups[group].since_ms, position)
@@ -120,13 +122,15 @@ class OutcomeReader:
         newest_first = sorted(set(lsns), reverse=True)
 
         def read() -> dict[int, FailedAttempt]:
-            found, nbytes = {}, 0
+            found = {}
+            nbytes = 0
             for lsn in newest_first:
                 if nbytes > _FAILURE_BYTES:
                     break
                 with suppress(OutOfRange):
                     record = log.read(lsn)
-                    note, nbytes = records.read_failure(record), nbytes + len(record.body)
+                    note = records.read_failure(record)
+                    nbytes = nbytes + len(record.body)
                     error = note.error or ErrorTrace()
                     if nbytes > _TRACEBACK_BYTES:
                         error = replace(error, traceback="")

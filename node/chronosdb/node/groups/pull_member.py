@@ -69,12 +69,15 @@ class PullMember:
 
     async def take(self, request: Pull) -> list[m.Deliver]:
         """Take back the events of a lost response, and lease some of those that are ready now."""
-        member, worker = self.subscription, request.worker
+        member = self.subscription
+        worker = request.worker
         async with self._taking:
             if worker and request.serial:
                 self._take_back(worker, self._history.begin(worker, request.serial))
             member.forget_ended()
-            member.credits, member.puller, frames = request.limit, worker, self._frames
+            member.credits = request.limit
+            member.puller = worker
+            frames = self._frames
             member.cooperative = request.cooperative
             try:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
@@ -89,7 +92,9 @@ class PullMember:
                         if frames:
                             scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
             finally:
-                member.credits, member.cooperative, self._frames = 0, False, []
+                member.credits = 0
+                member.cooperative = False
+                self._frames = []
                 if worker and request.serial:
                     self._history.record(worker, frames)
         return frames
@@ -139,7 +144,8 @@ class PullMember:
 
     def _ack(self, group: Group, leases: list[Lease]) -> list[Future[ChronosError | None]]:
         """Ack events in ranges, and return the outcomes."""
-        member, attempts = self.subscription, {(one.position, one.attempt) for one in leases}
+        member = self.subscription
+        attempts = {(one.position, one.attempt) for one in leases}
         acked = RunSet((position, position + 1) for position, _ in sorted(attempts))
         held = RunSet(
             (position, position + 1)
@@ -159,7 +165,8 @@ class PullMember:
 
     def _apply(self, leader: Partition, request: SettleLeases, lease: Lease, done: Outcome) -> bool:
         """Nack, release or extend a lease, and return whether it was still held."""
-        member, runs = self.subscription, [(lease.position, lease.position + 1)]
+        member = self.subscription
+        runs = [(lease.position, lease.position + 1)]
         group = leader.group(self._group)
         before = group.queue.leases(*runs[0])
         stage = Stage.CLAIMED if request.cooperative else Stage.STARTED

@@ -60,7 +60,8 @@ class PullServer:
     async def _pull(self, node: str, request: Pull) -> Pulled:
         if not self._has_lease():  # Another node may be leading, so "no events" would be a guess.
             raise Overloaded(f"node {self._me} may not lead any partition now; try another node")
-        key, frames = (request.topic, request.group), []
+        key = (request.topic, request.group)
+        frames = []
         async with self._member(key, request.mode or "shared", request.start) as member:
             if request.limit or request.serial:
                 frames = await member.take(request)

@@ -67,7 +67,8 @@ class PullSubscription(Subscription):
     def forget_ended(self) -> None:
         """Drop the names of ended leases, once they outnumber the others."""
         for partition in self.partitions:
-            index, queue = partition.id.partition, partition.queue(self.group)
+            index = partition.id.partition
+            queue = partition.queue(self.group)
             holders = self._holders[index]
             if queue is not None and len(holders) > 2 * queue.leased + _STALE_MAX:
                 leased = (at for one in queue.leases(*_ALL_POSITIONS) for at in range(*one[:2]))

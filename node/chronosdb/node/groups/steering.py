@@ -140,8 +140,10 @@ class Steering:
         return list(affected)
 
     def _apply(self, key: GroupKey) -> None:
-        info, gate = self._controlled.get(key), self._gates.get(key)
-        limits, paused = _limits(info), info is not None and bool(info.paused_ms)
+        info = self._controlled.get(key)
+        gate = self._gates.get(key)
+        limits = _limits(info)
+        paused = info is not None and bool(info.paused_ms)
         is_changed = (limits, paused) != ((gate.limits, gate.paused) if gate else (Limits(), False))
         if is_changed:
             gate = gate or self._gates.setdefault(
@@ -174,7 +176,9 @@ class Steering:
     async def _keep_share(self, key: GroupKey, gate: Gate) -> None:
         """Renew a gate's share until it has reported that it needs none."""
         while self._gates.get(key) is gate:
-            limits, asked_s, demand = gate.limits, trio.current_time(), gate.surrender()
+            limits = gate.limits
+            asked_s = trio.current_time()
+            demand = gate.surrender()
             request = f.AskQuota(*key, self._me, next(self._numbers), *demand)
             try:
                 reply = await self._broker.router.call(request)
@@ -192,7 +196,8 @@ class Steering:
 
     async def _serve(self, partition: Partition, request: f.AskQuota) -> f.QuotaGranted:
         self._refresh()
-        gate, keeper = self._gates.get((request.topic, request.group)), self._keeper(partition)
+        gate = self._gates.get((request.topic, request.group))
+        keeper = self._keeper(partition)
         if gate is None or keeper is None or gate.limits == Limits():
             raise Overloaded(f"this node has no limits of group {request.group!r}; try again")
         now_ms = _now_ms()

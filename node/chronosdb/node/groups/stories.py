@@ -82,14 +82,17 @@ class Stories:
         groups = self._broker.groups(leader.id.topic)
         modes = {info.group: info.mode for info in groups}
         paused = {info.group for info in groups if info.paused_ms}
-        trails, holders, marks = {}, Holders(self._consumers, leader), MarkReader(leader)
+        trails = {}
+        holders = Holders(self._consumers, leader)
+        marks = MarkReader(leader)
         key = stored.batch.key(row)
         for n, name in enumerate(sorted(leader.groups)):
             await _pause(n)
             trails[name] = await self._trail(leader, name, firing.position, key, marks)
             holders.add(name, _positions(trails[name].positions[-1:]))
         await holders.inquire()
-        reader, told = OutcomeReader(leader, holders, self._clock.now_ms()), []
+        reader = OutcomeReader(leader, holders, self._clock.now_ms())
+        told = []
         for n, (name, (positions, letter_state)) in enumerate(trails.items()):
             await _pause(n)
             lsns = []
@@ -114,7 +117,9 @@ class Stories:
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
         stored, row, _ = await leader.events.one(offset)
-        key, marks, found = stored.batch.key(row), MarkReader(leader), {}
+        key = stored.batch.key(row)
+        marks = MarkReader(leader)
+        found = {}
         for n, name in enumerate(sorted(leader.groups)):
             await _pause(n)
             last = (await self._trail(leader, name, position, key, marks)).positions[-1]
@@ -127,7 +132,8 @@ class Stories:
     ) -> _Trail:
         positions = [position]
         while True:
-            own, saved = await marks.of(group, position), leader.groups.get(group)
+            own = await marks.of(group, position)
+            saved = leader.groups.get(group)
             if saved is None or settled_state(leader, group, position, own) != "dead":
                 return _Trail(positions, None)
             letter = await self._letter(
@@ -149,18 +155,23 @@ class Stories:
 
     async def list_events(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
         """Return a page of a group's running or retrying events, or of both."""
-        group, empty = request.group, memoryview(b"")
+        group = request.group
+        empty = memoryview(b"")
         info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = _active(leader, request)
         if not positions:
             return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)
-        wanted, holders = _positions(positions[: request.limit]), Holders(self._consumers, leader)
+        wanted = _positions(positions[: request.limit])
+        holders = Holders(self._consumers, leader)
         due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
         holders.add(group, wanted)
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._clock.now_ms())
         events = [(page, i) for page in pages for i in range(page.batch.count)]
-        rows, told, columns, marks = [], [], array("q"), MarkReader(leader)
+        rows = []
+        told = []
+        columns = array("q")
+        marks = MarkReader(leader)
         for n, (page, i) in enumerate(events):
             own = await marks.of(group, positions[n])
             if group not in leader.groups:
@@ -185,7 +196,8 @@ class Stories:
 
     async def retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
         """Make a group's waiting retries due: those of the given ids, or a page of all."""
-        group, following = request.group, None
+        group = request.group
+        following = None
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]
         positions += await _unindexed_retries(leader, group, request.ids or ())
@@ -207,7 +219,8 @@ class Stories:
         if found is None or (firing := await _firing(leader, found)) is None:
             return None
         stored, row, _ = await leader.events.one(found.offset)
-        key, marks = stored.batch.key(row), MarkReader(leader)
+        key = stored.batch.key(row)
+        marks = MarkReader(leader)
         return (await self._trail(leader, group, firing.position, key, marks)).positions[-1]
 
 
@@ -253,7 +266,9 @@ async def _explained(
 
 def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
     """Return the positions that a page may list, and the first one of the next page."""
-    group, start, limit = request.group, request.position, request.limit + 1
+    group = request.group
+    start = request.position
+    limit = request.limit + 1
     if group not in leader.groups:
         return []
     positions = []

@@ -114,7 +114,8 @@ class Superseder:
 
 
 def _calls(effects: Effects, shared: Terms | None) -> Iterator[_Call]:
-    verbs, batch = effects.plain_verbs, effects.batch
+    verbs = effects.plain_verbs
+    batch = effects.batch
     all_terms = effects.terms() if shared is None else dict.fromkeys(range(len(verbs)), shared)
     for i, terms in all_terms.items():
         if terms.called_ms:

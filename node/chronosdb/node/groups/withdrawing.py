@@ -52,7 +52,8 @@ class Withdrawer:
 
     async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
         """Cancel an id's events, or withdraw them from the groups that have not started them."""
-        message_id, retries = request.message_id, isinstance(request, m.WithdrawRetries)
+        message_id = request.message_id
+        retries = isinstance(request, m.WithdrawRetries)
         cancel = partial(leader.change, message_id, None, key=request.key)
         outcome: Outcome = await await_callback_in_time(cancel)
         if (
@@ -61,7 +62,8 @@ class Withdrawer:
         ):
             firing = await leader.firing(found.offset)
             if firing is not None:
-                position, successors = firing.position, {}
+                position = firing.position
+                successors = {}
                 if retries:
                     successors = await self._stories.successors(leader, found.offset, position)
                 own = RunSet([(position, position + 1)])
@@ -107,7 +109,8 @@ class Withdrawer:
         start = max(request.after[1], id_history.first_unsettled(leader))
         end = min(request.after[2], leader.end_position)
         size = max(1, min(request.limit, _page_size(leader)))
-        stop, count = min(start + size, end), 0
+        stop = min(start + size, end)
+        count = 0
         if start < stop:
             reader = leader.events.reader()
             due = await leader.events.in_thread(partial(reader.fired, [(start, stop)]))
@@ -180,7 +183,9 @@ class Withdrawer:
         *,
         spares_unknown: bool,
     ) -> Plan:
-        topic, withdrawals, kafka = leader.id.topic, leader.withdrawals, self._kafka_groups(leader)
+        topic = leader.id.topic
+        withdrawals = leader.withdrawals
+        kafka = self._kafka_groups(leader)
         policy = self._broker.retry_policy(topic)
         own = {info.group: policy.overridden(info.controls) for info in self._broker.groups(topic)}
 

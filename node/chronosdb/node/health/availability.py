@@ -43,7 +43,9 @@ async def survey_partitions(
 
     The nodes in `heard` are known to be running, with or without a report.
     """
-    survey, pacer, running = PartitionSurvey(), Pacer(), {*readings, *heard}
+    survey = PartitionSurvey()
+    pacer = Pacer()
+    running = {*readings, *heard}
     up = {
         name
         for name, node in view.nodes.items()

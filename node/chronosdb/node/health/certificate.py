@@ -19,7 +19,8 @@ _WARNING_SHARE: Final = 0.2
 
 async def certificate_problems(files: TlsFiles, clock: Clock, node: str) -> list[Problem]:
     """Report a certificate that is invalid or expires soon, and files that failed to reload."""
-    current, now_ms = files.current, clock.now_ms()
+    current = files.current
+    now_ms = clock.now_ms()
     subject = f"the TLS certificate of node {node}"
     remedy = f"replace {files.cert} and its key, which needs no restart"
     warning_ms = min(_WARNING_MS, (current.expires_ms - current.starts_ms) * _WARNING_SHARE)

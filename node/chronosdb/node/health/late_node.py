@@ -21,7 +21,8 @@ _SATURATED: Final = 0.7
 async def late_node(lateness: Lateness, busy: Callable[[], float | None]) -> list[Problem]:
     """Return a problem if this node's own lateness is sustained, with the likely remedy."""
     await trio.lowlevel.checkpoint()
-    delays_ms, share = lateness.recent(), busy() or 0.0
+    delays_ms = lateness.recent()
+    share = busy() or 0.0
     if len(delays_ms) < _SUSTAINED_S:
         return []
     if share >= _SATURATED:

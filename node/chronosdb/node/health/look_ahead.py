@@ -13,7 +13,8 @@ from chronosdb.wire.problems import ProblemKind
 
 async def look_ahead_problems(broker: Broker) -> list[Problem]:
     """Return a problem for each group in which events wait behind the backlog of other keys."""
-    found, pacer = defaultdict[tuple[str, str], list[str]](list), Pacer()
+    found = defaultdict[tuple[str, str], list[str]](list)
+    pacer = Pacer()
     for partition in broker.open_partitions():
         for group in partition.exhausted_groups():
             found[partition.id.topic, group].append(str(partition.id.partition))

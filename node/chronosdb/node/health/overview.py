@@ -181,7 +181,8 @@ class Overview:
 
 
 def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int) -> m.NodeState:
-    heard, reading = reports.heard.get(info.node), reports.readings.get(info.node)
+    heard = reports.heard.get(info.node)
+    reading = reports.readings.get(info.node)
     free_bytes, log_bytes = (reading and reading.disk_bytes) or (None, None)
     return m.NodeState(
         name=info.node,

@@ -19,7 +19,8 @@ async def unserved_partitions(
 
     Each is given as (topic id, partition number).
     """
-    found, pacer = [], Pacer()
+    found = []
+    pacer = Pacer()
     for topic in view.topics.values():
         for index, leader in enumerate(topic.leaders):
             if leader == node and partition_manager.leading(topic, index) is None:
@@ -30,7 +31,8 @@ async def unserved_partitions(
 
 async def corrupt_replicas(replica_manager: ReplicaManager) -> list[Problem]:
     """Report the replicas that are out of service until they are repaired."""
-    found, pacer = [], Pacer()
+    found = []
+    pacer = Pacer()
     for identity in replica_manager.held():
         status = replica_manager.status(identity)
         if status is not None and status.role == "damaged":

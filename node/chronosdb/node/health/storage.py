@@ -91,11 +91,13 @@ class StorageCheck:
                 " (if `df` shows room, check `df -i` and quotas)"
             )
             return [ProblemKind.DISK_FULL.problem(message)]
-        sizes, pacer = Counter[str](), Pacer()
+        sizes = Counter[str]()
+        pacer = Pacer()
         for topic, nbytes in self.log_sizes():
             sizes[topic] += nbytes
             await pacer.step()
-        used, left = sizes.total(), free - reserve
+        used = sizes.total()
+        left = free - reserve
         if left > reserve and used < _FILLING_SHARE * (used + left):
             return []
         unlimited = [topic for topic, _ in sizes.most_common() if self._is_unlimited(topic)]
@@ -112,7 +114,8 @@ class StorageCheck:
         return info is not None and not retention_for(self.defaults.retention, topic, info.settings)
 
     async def _pinned_logs(self) -> list[Problem]:
-        pinned, pacer = Counter[tuple[str, str | None]](), Pacer()
+        pinned = Counter[tuple[str, str | None]]()
+        pacer = Pacer()
         now_ms = self.env.clock.now_ms()
         for partition in self.partition_manager.open_partitions():
             with suppress(ReadNeeded):  # Status must not wait for the disk that it reports on.

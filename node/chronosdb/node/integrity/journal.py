@@ -71,7 +71,8 @@ class JournalKeeper:
                     " that directory as it runs. Replace it with a plain directory that holds the"
                     " same files, if any. To use another disk, move the whole data directory"
                 )
-        start, synced = self._start.value, self._synced.value
+        start = self._start.value
+        synced = self._synced.value
         content = read_journal(self._disk, self._data_dir.journal, start, synced, sync=True)
         if content.damage:
             names = self._disk.listdir(self._data_dir.partitions)
@@ -90,7 +91,9 @@ class JournalKeeper:
 
     def create(self, options: LogOptions) -> Journal:
         """Return an empty journal. Call this after `replay`."""
-        disk, directory, start_lsn = self._disk, self._data_dir.journal, self._start.value
+        disk = self._disk
+        directory = self._data_dir.journal
+        start_lsn = self._start.value
         return Journal(
             disk, directory, options, start_lsn, on_synced=self._synced.set, remove=self._remove
         )

@@ -138,7 +138,8 @@ def save_tail(plan: OpenPartition, log: Log, lsn: int) -> str | None:
     with suppress(CorruptRecord):
         if not any(record.kind in _REPUBLISHABLE for record in log.scan(lsn)):
             return None
-    disk, start = plan.env.disk, log.point(lsn)
+    disk = plan.env.disk
+    start = log.point(lsn)
     # A retry after a crash or a full disk arrives at the same name and overwrites it.
     directory = f"{plan.directory}{TAIL}{log.last_ts_ms}-{lsn}"
     with full_disk_is_clean(f"create {directory}"):

@@ -106,7 +106,8 @@ class Republisher:
             if len(events) >= _BATCH_EVENTS or nbytes >= _BATCH_BYTES:
                 await self._publish(events)
                 advance(nbytes)
-                events, nbytes = [], 0
+                events = []
+                nbytes = 0
         await self._publish(events)
         advance(nbytes)
         await self._client.dlq.retry(self._topic, ids=self._letters)
@@ -141,7 +142,8 @@ class Republisher:
                 self._changes.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
 
     async def _change(self, batch: EventBatch, index: int, due_ms: int | None) -> None:
-        message_id, key = batch.message_id(index).decode(), batch.key(index)
+        message_id = batch.message_id(index).decode()
+        key = batch.key(index)
         try:
             if due_ms is None:
                 result = await self._client.cancel(self._topic, message_id, key=key)

@@ -122,7 +122,8 @@ class StandaloneGuard:
         present = (one.log_id for one in filter(None, map(PartitionId.of_directory, names)))
         corrupt = []
         for log_id in sorted({*self.logs(), *_logs_with_views(views), *present}):
-            one, store = PartitionId.of_log_id(log_id), views.namespaced(log_id)
+            one = PartitionId.of_log_id(log_id)
+            store = views.namespaced(log_id)
             directory = self._data_dir.partition(one.directory)
             if one.directory in names and is_being_removed(self._disk, directory):
                 continue
@@ -171,7 +172,8 @@ class StandaloneGuard:
 
     def _end_lsn_without_index(self, directory: str) -> int | None:
         """Delete the index files of a log's end if they alone make it corrupt; see `_end_lsn`."""
-        disk, names = self._disk, self._disk.listdir(directory)
+        disk = self._disk
+        names = self._disk.listdir(directory)
         last_base = max((layout.segment_base(name) or 0 for name in names), default=0)
         bases = (base for base in map(layout.sidecar_base, names) if base is not None)
         paths = [layout.sidecar_path(directory, base) for base in bases if base >= last_base]

@@ -314,7 +314,9 @@ class Metadata:
                 reply.set(OutcomeUnknownError("the metadata closed before the result was durable"))
 
     async def _keep_ticking(self, task_status: trio.TaskStatus[None]) -> None:
-        started, last_s, tick_s = False, trio.current_time(), 0.0
+        started = False
+        last_s = trio.current_time()
+        tick_s = 0.0
         while True:
             if trio.current_time() - last_s > tick_s + _STALL_S:
                 await _let_others_catch_up()
@@ -376,10 +378,13 @@ class Metadata:
 
     async def _keep_writing(self) -> None:
         """Make the replica's changes durable, and then release what has waited for them."""
-        channel, run = self._channel, self._env.threads.run_urgent
+        channel = self._channel
+        run = self._env.threads.run_urgent
         while True:
             await self._must_write.wait()
-            applied, written, self._written = self._applied_now(), self._written, trio.Event()
+            applied = self._applied_now()
+            written = self._written
+            self._written = trio.Event()
             marks = None if self._guard is None else self._guard.track_raft(self._replica)
             if channel is not None:
                 channel.begin_write()
@@ -397,7 +402,8 @@ class Metadata:
             written.set()
 
     async def _keep_roster(self) -> None:
-        run, path = self._env.threads.run_urgent, f"{self._directory}/roster"
+        run = self._env.threads.run_urgent
+        path = f"{self._directory}/roster"
         while True:
             await self._members_changed.wait()
             await run(write_peer_list, self._env.disk, path, self._members)
@@ -466,7 +472,8 @@ class Metadata:
 
     async def propagate(self) -> None:
         """Wait briefly until every reachable node's metadata is as current as this node's."""
-        cluster, index = self._cluster, self.applied_index.to_bytes(8, "big")
+        cluster = self._cluster
+        index = self.applied_index.to_bytes(8, "big")
         if cluster is None or self.view.feature_level < FeatureLevel.V1:
             return
 

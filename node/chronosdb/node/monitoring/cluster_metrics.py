@@ -54,7 +54,8 @@ async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> 
     """Count this node's replicas, yielding to the event loop periodically."""
     counts = ReplicaCounts()
     for number, identity in enumerate(replica_manager.held(), 1):
-        status, info = replica_manager.status(identity), view.topics.get(identity.topic)
+        status = replica_manager.status(identity)
+        info = view.topics.get(identity.topic)
         if status is not None and info is not None and info.id == identity.topic_id:
             counts.add(status, info, identity.partition)
         if number % _STEP == 0:

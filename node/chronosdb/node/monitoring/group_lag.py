@@ -29,7 +29,8 @@ async def group_metrics(
     is_visible: Callable[[str, str], bool],
 ) -> list[Metric]:
     """Report the groups of `topics` that `is_visible` accepts, in the partitions led here."""
-    lags, pacer = {}, Pacer()
+    lags = {}
+    pacer = Pacer()
     for reading in topics:
         for group, lag in reading.lag.items():
             if is_visible(reading.topic, group):
@@ -44,7 +45,8 @@ async def group_metrics(
         # A scrape must not wait for the disk whose stall it reports.
         if (groups := behind.get(partition.id.topic)) and not env.disk_watch.is_stalled():
             for group, due_ms in (await _oldest_due_ms(partition, groups)).items():
-                key, age_s = (partition.id.topic, group), (env.clock.now_ms() - due_ms) / 1000
+                key = (partition.id.topic, group)
+                age_s = (env.clock.now_ms() - due_ms) / 1000
                 ages[key] = max(ages.get(key, 0), age_s)
             await pacer.step()
     return [

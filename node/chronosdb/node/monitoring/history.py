@@ -127,7 +127,9 @@ class Histories:
 
     async def _growth(self) -> dict[int, list[int]]:
         """Return how much each active topic's counts have grown since the previous call."""
-        before, self._last, growth = self._last, {}, {}
+        before = self._last
+        self._last = {}
+        growth = {}
         for count, info in enumerate(list(self._broker.topics()), 1):
             if (counters := self._broker.node_counters.of(info.id)) is not None:
                 row = _row(counters, info.name)
@@ -143,7 +145,8 @@ class Histories:
 
     async def _report(self, _peer: str, request: f.ReportHistory) -> f.HistoryReport:
         topics = None if request.topics is None else np.array(request.topics, np.int64)
-        samples, periods = list(self._samples), {}
+        samples = list(self._samples)
+        periods = {}
         since_ms = samples[0].end_ms - PERIOD_MS if samples else self._now_ms()
         for count, sample in enumerate(samples, 1):
             periods[sample.end_ms] = sample.of(topics)
@@ -164,7 +167,8 @@ def _row(counters: Counters, topic: str) -> list[int]:
 
 
 def _sample(end_ms: int, growth: dict[int, list[int]]) -> _Sample:
-    topics, rows = np.array(list(growth), np.int64), np.array(list(growth.values()), np.int64)
+    topics = np.array(list(growth), np.int64)
+    rows = np.array(list(growth.values()), np.int64)
     if not growth:
         return _Sample(end_ms, [], topics, rows, is_whole=True)
     busiest = np.argsort(-rows.sum(axis=1))[:_TOPICS_MAX]
@@ -174,5 +178,6 @@ def _sample(end_ms: int, growth: dict[int, list[int]]) -> _Sample:
 
 def _period(end_ms: int, rows: Sequence[list[int]]) -> Period:
     total = list(map(sum, zip(*filter(None, rows), strict=False)))
-    counts, late = _Counts(*total[: len(_Counts._fields)]), total[len(_Counts._fields) :]
+    counts = _Counts(*total[: len(_Counts._fields)])
+    late = total[len(_Counts._fields) :]
     return Period(end_ms, PERIOD_MS, *counts, percentile(late, 0.5), percentile(late, 0.99))

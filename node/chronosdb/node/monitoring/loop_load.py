@@ -33,7 +33,8 @@ class LoopLoad:
 
     def busy(self) -> float | None:
         """Return the busy share of about the last ten seconds, or None before the first sample."""
-        (first_s, before_s), (last_s, busy_s) = self._samples[0], self._samples[-1]
+        (first_s, before_s) = self._samples[0]
+        (last_s, busy_s) = self._samples[-1]
         return round((busy_s - before_s) / (last_s - first_s), 3) if last_s else None
 
     def metrics(self) -> list[Metric]:
@@ -49,7 +50,8 @@ class LoopLoad:
 
     async def run(self, driver: Driver) -> None:
         """Take a sample every second until cancelled."""
-        began_s, idle_s = trio.current_time(), driver.idle_s
+        began_s = trio.current_time()
+        idle_s = driver.idle_s
         while True:
             await wait_until(next_tick_s(_SAMPLE_S))
             elapsed_s = trio.current_time() - began_s
@@ -58,7 +60,8 @@ class LoopLoad:
 
     async def _time_a_turn(self) -> None:
         """Queue up with the deliveries, which can be late although their events fired in time."""
-        queued_s, called = trio.current_time(), Signal()
+        queued_s = trio.current_time()
+        called = Signal()
 
         def note() -> None:
             if (delay_ms := round((trio.current_time() - queued_s) * 1000)) > LATE_MS:

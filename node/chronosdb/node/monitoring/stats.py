@@ -51,7 +51,8 @@ class Stats:
 
     async def read(self) -> NodeStats:
         """Return the current statistics of the node and its topics."""
-        details, now_ms = self._details, self._env.clock.now_ms()
+        details = self._details
+        now_ms = self._env.clock.now_ms()
         readings = await read_topics(self._broker, now_ms)
         ahead = await _upcoming(self._broker.open_partitions(), now_ms)
         free_bytes = await self._env.threads.run(self._env.disk.free_bytes, details.data_dir)

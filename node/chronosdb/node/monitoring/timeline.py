@@ -48,7 +48,8 @@ class _Period:
                 self.summaries.clear()
             rows = [row for name, row in self.growth.items() if name in topics]
             published, fired, *late = np.sum(rows, axis=0).tolist() if rows else (0, 0)
-            p50, p99 = percentile(late, 0.5), percentile(late, 0.99)
+            p50 = percentile(late, 0.5)
+            p99 = percentile(late, 0.99)
             activity = m.Activity(self.end_ms, self.duration_ms, published, fired, p50, p99)
             self.summaries[topics] = activity
         return self.summaries[topics]
@@ -89,7 +90,8 @@ class Timelines:
         return m.Timeline(self._collected_ms, axes_at(self._collected_ms), topics, activity)
 
     async def _collect(self) -> None:
-        now_ms, topics = self._now_ms(), self._broker.topics()
+        now_ms = self._now_ms()
+        topics = self._broker.topics()
         responses = await self._fanout.request_all(f.ReportTimeline(now_ms), f.TimelineReport)
         reports = {n: one for n, one in responses.items() if isinstance(one, f.TimelineReport)}
         parts = defaultdict(list)
@@ -103,7 +105,9 @@ class Timelines:
             self._history.append(_Period(now_ms, round(elapsed_s * 1000), growth))
         while self._history and not 0 <= now_ms - self._history[0].end_ms < _HISTORY_MS:
             self._history.popleft()
-        self._reports, self._collected_ms, self._collected_s = reports, now_ms, trio.current_time()
+        self._reports = reports
+        self._collected_ms = now_ms
+        self._collected_s = trio.current_time()
 
 
 def _merge(info: TopicInfo, parts: Sequence[m.TopicTimeline]) -> m.TopicTimeline:

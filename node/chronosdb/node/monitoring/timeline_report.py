@@ -58,9 +58,11 @@ class TimelineReporter:
         for one in partitions:
             if one.id.topic.endswith(SUFFIX):
                 letters[one.id.topic] += sum(stop - start for start, stop in open_letters(one, 0))
-        topics, totals = [], {}
+        topics = []
+        totals = {}
         for reading in await read_topics(self._broker, request.now_ms):
-            name, counters = reading.topic, reading.counters
+            name = reading.topic
+            counters = reading.counters
             totals[name] = [counters.published, counters.fired, *counters.lateness_ms.counts]
             pending, *buckets = due[name].tolist() if name in due else [0]
             topics.append(
@@ -86,7 +88,8 @@ class TimelineReporter:
             for axis in axes_at(now_ms)
         ]
         known = self._known if axes == self._axes else {}
-        self._known, self._axes = {}, axes
+        self._known = {}
+        self._axes = axes
         due: dict[str, Int64s] = {}
         unread = Counter[str]()
         for partition in partitions:
@@ -106,7 +109,8 @@ async def _read(partition: Partition, axes: Sequence[range]) -> Int64s | None:
     """Return the number of pending events, followed by the bucket counts of the same instant."""
     timers = partition.timers
     for _ in range(_ATTEMPTS):
-        pending, reader = len(timers.pending), timers.counts.reader()
+        pending = len(timers.pending)
+        reader = timers.counts.reader()
         if (counts := await partition.events.in_thread(partial(reader.count, axes))) is not None:
             return np.append(pending, counts)
     return None

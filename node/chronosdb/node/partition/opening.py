@@ -93,7 +93,8 @@ class OpenPartition:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
             CorruptRecord: an older record needed for recovery is corrupt.
         """
-        identity, store = self.identity, self.store
+        identity = self.identity
+        store = self.store
         if not self.env.disk.exists(self.directory):
             self.loop.void(self.directory)
             if committed_lsn is not None:

@@ -443,7 +443,8 @@ class Partition:
         if (nbytes := len(effects.batch.blob) + 128) > self._max_batch_bytes:  # With its receipts.
             raise self._too_large(nbytes)
 
-        acks, counted = max(self._acks, Acks.QUORUM), partial(self._published, outcome)
+        acks = max(self._acks, Acks.QUORUM)
+        counted = partial(self._published, outcome)
         self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:

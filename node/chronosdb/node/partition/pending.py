@@ -153,13 +153,16 @@ class _Scan:
         """
         if self._next_ms is None or self._next_ms >= self._end_ms:
             return None
-        state, events = self._partition.history().state, self._partition.events
+        state = self._partition.history().state
+        events = self._partition.events
         for _ in range(_ATTEMPTS):
-            view, lsn = state.timers.view(self._next_ms, self._end_ms), state.applied_lsn
+            view = state.timers.view(self._next_ms, self._end_ms)
+            lsn = state.applied_lsn
             portion = await events.in_thread(partial(view.first, self._step, self._parts_max))
             if state.saved_lsn <= lsn:
                 break
-        self._next_ms, self._step = portion.end_ms, min(2 * self._step, _STEP_MAX)
+        self._next_ms = portion.end_ms
+        self._step = min(2 * self._step, _STEP_MAX)
         self._parts_max = PARTS_MAX
         return state.timers.listed(view, portion)
 
@@ -180,7 +183,8 @@ class _KeyScan:
         found = None if wanted.key is None else await partition.events.with_key(wanted.key)
         if found is None or found.size == FOUND_MAX:
             return None
-        timers, parts = partition.timers, []
+        timers = partition.timers
+        parts = []
         for at in range(0, found.size, _STEP_MAX):
             if at:
                 await trio.lowlevel.checkpoint()

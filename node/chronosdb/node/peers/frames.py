@@ -108,7 +108,8 @@ class Opener:
         Raises:
             BadFrame: the MAC is wrong, or the frame is out of sequence.
         """
-        content, mac = frame[:-_MAC_BYTES], frame[-_MAC_BYTES:]
+        content = frame[:-_MAC_BYTES]
+        mac = frame[-_MAC_BYTES:]
         if len(frame) < _CHANNEL_BYTES + _MAC_BYTES or not hmac.compare_digest(
             mac, _mac(self._keyed, self._count, content)
         ):
@@ -118,6 +119,7 @@ class Opener:
 
 
 def _mac(keyed: blake2b, count: int, content: bytes) -> bytes:
-    sequence, state = count.to_bytes(8, "big"), keyed.copy()
+    sequence = count.to_bytes(8, "big")
+    state = keyed.copy()
     state.update(sequence + content)
     return state.digest()

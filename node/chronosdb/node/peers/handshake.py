@@ -183,7 +183,8 @@ class OutboundHandshake:
         answer = _decoded(frame, _CHALLENGE)
         if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
-        self._directory_id, self._level = answer.birth, answer.level
+        self._directory_id = answer.birth
+        self._level = answer.level
         self._transcript = _transcript(self.hello, frame)
         return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
 
@@ -241,7 +242,9 @@ class InboundHandshake:
         found = self._hello_problem(hello)
         if found is not None:
             raise _rejection(*found)
-        self.peer, self._directory_id, self._level = hello.sender, hello.birth, hello.level
+        self.peer = hello.sender
+        self._directory_id = hello.birth
+        self._level = hello.level
         answer = msgspec.msgpack.encode(Challenge(self._me.birth, self._nonce, self._me.level))
         self._transcript = _transcript(frame, answer)
         return answer

@@ -95,7 +95,8 @@ class Link:
         """Connect, send queued frames and reconnect, until cancelled."""
         backoff = Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         while True:
-            began_s, self._found = trio.current_time(), False
+            began_s = trio.current_time()
+            self._found = False
             problem = await self._connect_once()
             if self._addresses[0] == self.address:
                 self._report(problem)
@@ -145,7 +146,8 @@ class Link:
         return handshake.conclude(await read_frame(stream, reader))
 
     async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
-        self._outbox, self._found = SendQueue(stream, Sealer(keys.dialler)), True
+        self._outbox = SendQueue(stream, Sealer(keys.dialler))
+        self._found = True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         self._context.on_up(self._peer)

@@ -147,8 +147,12 @@ class Listener:
                     del self._current[peer]
 
     async def _read(self, peer: str, stream: Stream, reader: FrameReader, keys: Keys) -> None:
-        scope, opener, sealer = self._current[peer], Opener(keys.dialler), Sealer(keys.acceptor)
-        handlers, is_pinged, pinged_s = self._context.handlers, False, trio.current_time()
+        scope = self._current[peer]
+        opener = Opener(keys.dialler)
+        sealer = Sealer(keys.acceptor)
+        handlers = self._context.handlers
+        is_pinged = False
+        pinged_s = trio.current_time()
 
         def received(data: bytes | bytearray | memoryview) -> bool:
             """Deliver the complete frames; return False if it is time to send a ping."""
@@ -168,7 +172,9 @@ class Listener:
         is_due = not received(b"")
         with trio.fail_after(_IDLE_TIMEOUT_S) as timeout:
             while is_due or await stream.receive_while(received):
-                is_due, is_pinged, pinged_s = False, False, trio.current_time()
+                is_due = False
+                is_pinged = False
+                pinged_s = trio.current_time()
                 timeout.deadline = pinged_s + _IDLE_TIMEOUT_S
                 await stream.send_all(sealer.seal(Channel.PING, b""))
 

@@ -56,7 +56,8 @@ class SendQueue:
         while True:
             while not self._waiting:
                 await self._filled.wait()
-            taken, nbytes = [], 0
+            taken = []
+            nbytes = 0
             while self._waiting and nbytes < _WRITE_BYTES:
                 taken.append(self._waiting.popleft())
                 nbytes += len(taken[-1])

@@ -100,7 +100,8 @@ class Peers:
 
     def levels(self) -> dict[str, int | None]:
         """Return the feature level that each peer supports; None before its first handshake."""
-        members, levels = self._peer_list.members, self._peer_list.levels
+        members = self._peer_list.members
+        levels = self._peer_list.levels
         return {name: levels.get(name) for name, info in members.items() if not info.removed}
 
     def require_level(self, level: int) -> None:

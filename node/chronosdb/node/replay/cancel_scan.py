@@ -55,7 +55,8 @@ class CancelScan(Scan):
         self._token = token
         self._history = history
         #: The time and the mark up to which the log was scanned.
-        self.at_ms, self.mark = max(place.at, span.start_ms), place.offset
+        self.at_ms = max(place.at, span.start_ms)
+        self.mark = place.offset
         self._stop_lsn = stop_lsn
         self._end_ms = span.end_ms
         self._follows = follows
@@ -86,13 +87,15 @@ class CancelScan(Scan):
         return found
 
     def _step(self, stop_lsn: int) -> Cancels:
-        history, rows = self._history, list[tuple[int, int, int]]()
+        history = self._history
+        rows = list[tuple[int, int, int]]()
         if self.mark < history.log.start_lsn:
             raise OutOfRange(f"the log begins after lsn {self.mark}")
         if self._lsn is None:
             first = history.since(self.at_ms)
             self._lsn = stop_lsn if first is None else min(first.lsn, stop_lsn)
-        limit_lsn, replacing = max(self._lsn, self.mark) + _SCAN_BYTES, set[bytes]()
+        limit_lsn = max(self._lsn, self.mark) + _SCAN_BYTES
+        replacing = set[bytes]()
         for record in history.log.scan(self._lsn, max(self._lsn, history.end_lsn)):
             if record.lsn >= min(stop_lsn, limit_lsn) or len(rows) == _ROWS:
                 break
@@ -100,7 +103,8 @@ class CancelScan(Scan):
                 self.has_ended = True
                 break
             if record.ts_ms >= self.at_ms and record.next_lsn > self.mark:
-                before, is_done = len(rows), self._collect(record, rows)
+                before = len(rows)
+                is_done = self._collect(record, rows)
                 if len(rows) > before and record.offsets:
                     replacing.update(records.read_batch(record).ids())
                 if not is_done:
@@ -113,7 +117,8 @@ class CancelScan(Scan):
 
     def _collect(self, record: Record, rows: list[tuple[int, int, int]]) -> bool:
         """Add a record's cancellations after the mark to `rows`. Return whether all have fitted."""
-        self.at_ms, is_done = record.ts_ms, True
+        self.at_ms = record.ts_ms
+        is_done = True
         if record.kind in _CANCELLING and self._is_selected(record):
             parts = (part for part in records.parts(record) if part.kind == Kind.CANCEL)
             offsets = sorted(at for part in parts for at in records.read_cancel(part).tolist())

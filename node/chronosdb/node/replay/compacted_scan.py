@@ -41,7 +41,8 @@ class CompactedScan(Scan):
     @override
     async def next(self) -> Rows | None:
         while True:
-            start_lsn, is_kept = self._history.log.start_lsn, self._at < self._dense_start()
+            start_lsn = self._history.log.start_lsn
+            is_kept = self._at < self._dense_start()
             try:
                 if not is_kept:
                     rows = await (scan := self._scan_from(self._at)).next()
@@ -68,18 +69,21 @@ class CompactedScan(Scan):
             found := await history.events.in_thread(partial(history.state.kept.read, self._at))
         ) is None:
             raise OutOfRange(f"position {self._at} has just been deleted")
-        rows, self._at = found[0].between(self._at, self._stop), min(found[1], self._stop)
+        rows = found[0].between(self._at, self._stop)
+        self._at = min(found[1], self._stop)
         rows = rows.part(*rows.fired_ms.searchsorted(self._span).tolist())
         return Rows(rows.offsets, rows.due_ms, rows.positions, rows.fired_ms)
 
     async def _published(self) -> Rows:
-        history, stop = self._history, self._dense_start()
+        history = self._history
+        stop = self._dense_start()
         following = partial(history.state.carried.following, self._at, stop, _ROWS)
         offsets = await history.events.in_thread(following)
         is_wanted = np.ones(len(offsets), np.bool_)
 
         def compare(first: int, page: Page) -> None:
-            times_ms, span = page.published_ms, self._span
+            times_ms = page.published_ms
+            span = self._span
             is_wanted[first:][: len(times_ms)] = (span.start_ms <= times_ms) & (
                 times_ms < span.end_ms
             )

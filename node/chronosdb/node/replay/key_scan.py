@@ -61,13 +61,13 @@ class KeyScan(Scan):
 
     async def _search(self) -> tuple[Rows, int] | None:
         """Return the key's events up to now, and where that is. None: the index cannot help."""
-        history, by, key = self._history, self._request.by, self._request.key
+        history = self._history
+        by = self._request.by
+        key = self._request.key
         assert key is not None
-        start_lsn, end_offset, end_position = (
-            history.log.start_lsn,
-            history.end_offset,
-            history.end_position,
-        )
+        start_lsn = history.log.start_lsn
+        end_offset = history.end_offset
+        end_position = history.end_position
         is_in_offset_order = by not in {"fired", "scheduled"}
         found = await history.events.with_key(key, self._place.at if is_in_offset_order else 0)
         if found is None or found.size >= (FOUND_MAX if is_in_offset_order else _LOOKUPS_MAX):
@@ -78,7 +78,8 @@ class KeyScan(Scan):
         elif by == "fired":
             rows = await self._fired(found, stop := min(self._stop, end_position))
         else:
-            rows, stop = await self._scheduled(found), 0
+            rows = await self._scheduled(found)
+            stop = 0
         # A scan reports what retention has deleted meanwhile.
         return None if rows is None or history.log.start_lsn != start_lsn else (rows, stop)
 
@@ -90,7 +91,8 @@ class KeyScan(Scan):
         return UNBOUNDED if record is None else record.offset
 
     async def _fired(self, found: Due, stop: int) -> Rows:
-        history, rows = self._history, []
+        history = self._history
+        rows = []
         for offset, due_ms in await self._current(found):
             if event_state(history.state.timers, offset) is EventState.FIRED:
                 firing = await history.events.firing(offset, history.end_position)
@@ -101,7 +103,8 @@ class KeyScan(Scan):
         return Rows(offsets, due, positions, fired_ms)
 
     async def _scheduled(self, found: Due) -> Rows | None:
-        history, place = self._history, self._place
+        history = self._history
+        place = self._place
         end = await history.events.in_thread(partial(history.log.point, place.until))
         events = await self._current(found.where(found.offsets < end.offset))
         timers = history.state.timers
@@ -122,7 +125,8 @@ class KeyScan(Scan):
 
     async def _current(self, found: Due) -> list[tuple[int, int]]:
         """Return the offsets of the events that are still stored, with their latest due times."""
-        state, events = self._history.state, []
+        state = self._history.state
+        events = []
         for n, (offset, due_ms) in enumerate(
             zip(found.offsets.tolist(), found.due_ms.tolist(), strict=True)
         ):

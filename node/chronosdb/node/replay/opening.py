@@ -34,7 +34,8 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
             " last one sent; follow by 'published' or 'fired'"
         )
     request = _in_log_time(history, request)
-    until, place = _cut(history, request), request.place
+    until = _cut(history, request)
+    place = request.place
     name = f"partition {request.partition} of topic {request.topic!r}"
     if place is not None and place.topic not in {0, topic_id}:
         raise deleted_error(history, name)
@@ -70,7 +71,8 @@ def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan
     if request.by == "cancelled":
         return CancelScan(history, place, stop, span, follows=request.follow)
     if request.by == "offset":
-        stop, span = min(stop, span.end_ms), Span(MIN_TIME_MS, UNBOUNDED)
+        stop = min(stop, span.end_ms)
+        span = Span(MIN_TIME_MS, UNBOUNDED)
 
     def of_log(start: m.ReplayPlace) -> Scan:
         if request.by == "scheduled":
@@ -154,7 +156,8 @@ def _first(history: History, request: m.Replay) -> int:
     """
     if request.start is not None and request.by == "offset":
         return max(0, request.start)
-    oldest, committed = _oldest(history, request), _committed(history, request)
+    oldest = _oldest(history, request)
+    committed = _committed(history, request)
     if request.start is None or (history.state.kept and request.start <= history.oldest().ts_ms):
         return oldest
     record = history.since(request.start)

@@ -46,7 +46,8 @@ class ReplayReader:
     def want(self, offsets: Int64s) -> None:
         """Set the offsets to read next. All events requested earlier must have been returned."""
         assert not self._ready
-        self._offsets, self._next = offsets, 0
+        self._offsets = offsets
+        self._next = 0
 
     @property
     def is_done(self) -> bool:
@@ -91,7 +92,8 @@ class ReplayReader:
         if self.is_done:  # The last events were erased.
             return
         nbytes = _FRUGAL_BYTES if frugal else READ_BYTES
-        offsets, start_lsn = self._offsets[self._next :], self._state.index.log.start_lsn
+        offsets = self._offsets[self._next :]
+        start_lsn = self._state.index.log.start_lsn
         try:
             pages = await self._events.pages(offsets, nbytes, self._reader)
         except OutOfRange:

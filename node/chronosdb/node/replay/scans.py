@@ -133,7 +133,9 @@ class FireScan(RangeScan):
 
     def _rows(self, first: Record, committed: int) -> Rows:
         """Collect one bounded batch of fired events, reading the log from record `first` on."""
-        start, dues, times = self.at, [], []
+        start = self.at
+        dues = []
+        times = []
         try:
             for record in self._history.log.scan(first.lsn, self._history.end_lsn):
                 if record.ts_ms >= self._span.end_ms or record.lsn - first.lsn > _SCAN_BYTES:

@@ -197,7 +197,8 @@ class ScheduleScan(Scan):
                 count += rows.size
             if count >= 2 * self._window:
                 found = [await self._smallest(found)]
-                count, last = found[0].size, _last(found[0])
+                count = found[0].size
+                last = _last(found[0])
             elif len(found) >= _PIECES:
                 found = [joined(found)]
         return await self._smallest(found)

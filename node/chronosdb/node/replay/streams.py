@@ -293,8 +293,10 @@ class _FollowerStream(_Stream):
 
 
 def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Replayed:
-    chosen, batch = page.chosen, page.events.batch
-    offsets, due = rows.offsets[chosen], b""
+    chosen = page.chosen
+    batch = page.events.batch
+    offsets = rows.offsets[chosen]
+    due = b""
     if rows.due_ms is not None:
         batch = batch.with_due(rows.due_ms[chosen].tobytes())
     elif rows.positions is None:

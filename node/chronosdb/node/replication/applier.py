@@ -64,7 +64,9 @@ class Applier:
 
     def apply_cached(self, lsn: int) -> bool:
         """Apply one batch of the cached records below `lsn`, and return whether there were any."""
-        state, recent, count = self._state, self._recent, 0
+        state = self._state
+        recent = self._recent
+        count = 0
         stop_lsn = min(lsn, state.applied_lsn + _STEP_BYTES)
         while recent and recent[0].lsn < state.applied_lsn:
             recent.popleft()

@@ -66,7 +66,8 @@ class DepartureCheck:
         If the comparison with the other replicas fails, the local log is set aside for a limited
         time instead. That raises no alert.
         """
-        env, directory = self._env, self._data_dir.partition(identity.directory)
+        env = self._env
+        directory = self._data_dir.partition(identity.directory)
         topic = self._view().topics.get(identity.topic)
         if topic is None or topic.id != identity.topic_id or is_being_removed(env.disk, directory):
             return
@@ -84,7 +85,8 @@ class DepartureCheck:
             with trio.fail_after(_TIMEOUT_S):
                 lost_lsn = await self._first_lost(identity, replicas, epoch, committed_lsn)
         except (WalError, OSError, trio.TooSlowError):
-            move, lost_lsn = save_as_tail, 0
+            move = save_as_tail
+            lost_lsn = 0
         else:
             move = quarantine
         while lost_lsn is not None:

@@ -223,7 +223,8 @@ class Follower:
         other, or if the journal cannot take it, nothing changes and the result is False; the caller
         then uses `append`. The caller has checked the epoch, and that the replica's lock is free.
         """
-        log, raw = self._opened.log, item.raw
+        log = self._opened.log
+        raw = item.raw
         is_next = item.session == self._session and self._agreed and item.lsn == log.end_lsn
         if not (is_next and item.whole) or self._pieces:
             return False
@@ -307,7 +308,8 @@ class Follower:
 
     def _check_committed(self, item: AppendItem) -> None:
         """Raise CommittedLost if the leader lacks committed records of this log."""
-        committed_lsn, shared_lsn = self._committed_lsn, item.lsn
+        committed_lsn = self._committed_lsn
+        shared_lsn = item.lsn
         # A log that was just reset shares no epoch with the leader, but has nothing to lose.
         if item.forked_lsn is not None and committed_lsn > self._opened.log.start_lsn:
             shared_lsn = min(shared_lsn, item.forked_lsn)
@@ -418,7 +420,8 @@ class Follower:
 
         A full disk has no space for a checkpoint. The next start can rebuild the state instead.
         """
-        log, state = self._opened.log, self._opened.state
+        log = self._opened.log
+        state = self._opened.state
         if state.saved_lsn < self._leader_start_lsn <= state.applied_lsn:
             # Checkpoint now. An idle partition would not call this again after its next checkpoint.
             await self.save()

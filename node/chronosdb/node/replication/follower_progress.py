@@ -160,7 +160,8 @@ class FollowerProgress:
         if response.status is not Status.OK:
             self.failed()
             return
-        log, epochs = self._leader.log, self._leader.epochs
+        log = self._leader.log
+        epochs = self._leader.epochs
         mine = Extent(log.start_lsn, log.end_lsn, epochs.epoch_starts, epochs.fingerprints)
         theirs = Extent(
             response.start_lsn, response.end_lsn, response.epoch_starts, response.fingerprints
@@ -174,7 +175,9 @@ class FollowerProgress:
             lsn = start.lsn
             self._reset = PlainPoint(start.lsn, start.offset, start.position, start.ts_ms)
         self._leader.begun(self.node, lsn)
-        self.must_begin, self._session, self._next_lsn = False, response.session, lsn
+        self.must_begin = False
+        self._session = response.session
+        self._next_lsn = lsn
         self._rest = b""
         self._sent_watermark = -1
 
@@ -200,8 +203,10 @@ class FollowerProgress:
         """Build the follower's next append, with the records that `load` has read."""
         assert not self.must_begin
         raw = self._rest
-        piece, self._rest = raw[: self._piece_bytes], raw[self._piece_bytes :]
-        identity, leader = self._leader.identity, self._leader
+        piece = raw[: self._piece_bytes]
+        self._rest = raw[self._piece_bytes :]
+        identity = self._leader.identity
+        leader = self._leader
         return AppendItem(
             identity.topic_id,
             identity.partition,

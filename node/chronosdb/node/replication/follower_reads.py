@@ -56,7 +56,8 @@ class FollowerReads:
             Overloaded: the follower lags, or follows another leader.
             WalError: the log is closed or corrupt.
         """
-        log, state = self._opened.log, self._opened.state
+        log = self._opened.log
+        state = self._opened.state
         with trio.move_on_after(_CATCH_UP_S):
             while state.applied_lsn < leader.end_lsn:
                 await self._waiting.park()
@@ -72,7 +73,8 @@ class FollowerReads:
 
     @cached_property
     def _events(self) -> Fetcher:
-        plan, log_id = self._plan, self.identity.log_id
+        plan = self._plan
+        log_id = self.identity.log_id
         # The log may have been replaced since this replica last led.
         plan.reads.cache.forget(log_id)
         return Fetcher(plan.env.threads, log_id, self._opened.state, plan.reads)

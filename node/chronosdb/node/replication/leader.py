@@ -313,7 +313,8 @@ class Leadership(Replication, LeaderEpoch):
 
     @override
     def appended(self, *, by_all: bool) -> None:
-        now_s, spare = self._now_s(), None if by_all else self._spare()
+        now_s = self._now_s()
+        spare = None if by_all else self._spare()
         for node, follower in self._followers.items():
             self._isr.grew(node, now_s)
             follower.is_spare = node == spare
@@ -415,7 +416,8 @@ class Leadership(Replication, LeaderEpoch):
         After a metadata change, the progress of followers outside the ISR is discarded: such a
         replica may have been deleted and recreated empty without this leader noticing.
         """
-        assignment, self._preference = self._isr.assignment, None
+        assignment = self._isr.assignment
+        self._preference = None
         wanted = [n for n in assignment.replicas if n != self._context.me]
         stay = wanted if assignment.version == self._followers_version else assignment.isr
         self._followers_version = assignment.version

@@ -138,7 +138,8 @@ class Repairer:
         if the peer lacks a needed record.
         """
         records: list[bytes] = []
-        next_lsn, stop_lsn = lsn, lsn + 1
+        next_lsn = lsn
+        stop_lsn = lsn + 1
         while True:
             while next_lsn < stop_lsn:
                 if not (raw := await fetch(lsn, next_lsn)):
@@ -151,7 +152,9 @@ class Repairer:
             except PartialRepair as needed:
                 stop_lsn = needed.stop_lsn
                 if needed.start_lsn < lsn:
-                    records, lsn, next_lsn = [], needed.start_lsn, needed.start_lsn
+                    records = []
+                    lsn = needed.start_lsn
+                    next_lsn = needed.start_lsn
             else:
                 return records if was_corrupt else []
 
@@ -203,7 +206,8 @@ def extent_around(log: Log, lsn: int) -> Extent:
         CorruptRecord: the preceding record is corrupt too.
         OutOfRange: `lsn` is outside the log.
     """
-    epoch, end_lsn = log.epoch_before(lsn), lsn
+    epoch = log.epoch_before(lsn)
+    end_lsn = lsn
     epoch_starts = [(epoch, log.start_lsn)] if epoch else []
     for record in log.valid_records_after(lsn):
         if record.epoch != epoch:
@@ -242,7 +246,8 @@ class ReadErrorGrace:
     def is_over(self, fault: ReplicaFault) -> bool:
         """Return whether the grace period for read errors is over, so quarantine may proceed."""
         if fault is not self._fault:
-            self._fault, self._since_s = fault, trio.current_time()
+            self._fault = fault
+            self._since_s = trio.current_time()
         unreadable = isinstance(fault, UnreadableRecord) or (
             isinstance(fault, LogCorrupt) and fault.recovery.unreadable
         )

@@ -339,7 +339,8 @@ class Replica:
                 return AppendResult(Status.FULL, self.floor)
             except CommittedLost as error:
                 self._follower.end_session()
-                self._fault, self._wanted_by = error, item.epoch
+                self._fault = error
+                self._wanted_by = item.epoch
                 self._change()
                 return AppendResult(Status.AGAIN, self.floor)
             if self._follower.has_caught_up:
@@ -388,7 +389,8 @@ class Replica:
 
     async def _follow(self) -> None:
         """Act as follower until elected or stopped, or until the log needs a reset or recovery."""
-        follower, fault = self._follower, self._fault
+        follower = self._follower
+        fault = self._fault
         assert follower is not None and self._open is not None  # noqa: PT018
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._run, follower)
@@ -508,7 +510,8 @@ class Replica:
         if isinstance(corruption, UnreadableTail):
             async with self._lock:
                 await self._shut()
-        opened, follower = self._open, self._follower
+        opened = self._open
+        follower = self._follower
         if opened is not None and follower is not None:
             is_intact = follower.is_over(corruption) or await self.repair_record(
                 opened, first_corrupt_lsn(corruption)
@@ -583,7 +586,8 @@ class Replica:
 
     def _move_aside(self, why: Exception) -> str:
         """Rename the closed log's directory for quarantine (blocking I/O); return the new path."""
-        env, directory = self._plan.env, self._plan.directory
+        env = self._plan.env
+        directory = self._plan.directory
         if isinstance(why, CommittedLost):
             manifest = Manifest(self.identity.topic, why.lsn, env.clock.now_ms())
             aside = quarantine(env.disk, directory, manifest)
@@ -594,13 +598,17 @@ class Replica:
 
     async def _shut(self) -> None:
         """Close the log and discard its derived state."""
-        opened, self._open, self._follower = self._open, None, None
+        opened = self._open
+        self._open = None
+        self._follower = None
         if opened is not None:
             await self._context.threads.run(opened.log.close)
 
     def _call_election(self) -> None:
         """Request a new election if the metadata names this node as the leader."""
-        one, identity, leader = self.assignment, self.identity, self._context.leader
+        one = self.assignment
+        identity = self.identity
+        leader = self._context.leader
         if one.leader == leader.me:
             leader.lease.refused(identity.topic_id, identity.partition, one.epoch)
 
@@ -631,7 +639,8 @@ class Replica:
         Raises:
             DiskFull: the replica could not be marked. The log has been closed.
         """
-        log, last_epoch = opened.log, opened.epochs.last
+        log = opened.log
+        last_epoch = opened.epochs.last
         has_lost = log.end_lsn < opened.checkpointed_lsn or self.watermarks.is_ahead_of(
             last_epoch, log.end_lsn
         )

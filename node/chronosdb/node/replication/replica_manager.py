@@ -240,7 +240,8 @@ class ReplicaManager:
         replica = self._replicas.get(_key(identity))
         if replica is None:
             return None
-        leader, log = replica.leadership, replica.log
+        leader = replica.leadership
+        log = replica.log
         role = "leader" if replica.partition else "opening" if leader or log is None else "follower"
         role = "damaged" if replica.is_corrupt else role
         end_lsn = 0 if log is None else log.end_lsn
@@ -312,7 +313,8 @@ class ReplicaManager:
         replica = self._replicas.get((item.topic_id, item.partition))
         if replica is None or replica.opened is None:
             return RecordResponse(0, 0, [], 0, True, b"")
-        committed_lsn, piece_bytes = replica.high_watermark, self._options.piece_bytes
+        committed_lsn = replica.high_watermark
+        piece_bytes = self._options.piece_bytes
         run = self._env.threads.run
         return await run(serve_record, replica.opened, item, committed_lsn, piece_bytes)
 

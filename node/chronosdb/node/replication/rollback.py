@@ -110,7 +110,8 @@ class RollbackGuard:
         compared with the count stored in the directory, and then replaces that count.
         """
         assert self._replica is not None
-        last, view = self._incarnation.value, self._replica.view
+        last = self._incarnation.value
+        view = self._replica.view
         # Every node has run a version that keeps watermarks before a cluster reaches this level.
         is_upgraded = view.feature_level >= FeatureLevel.V1 and len(view.voters) > 1
         if not last and (self._fences.topics or (is_upgraded and incarnation > 1)):
@@ -180,13 +181,16 @@ class RollbackGuard:
         the partitions whose logs are to be deleted.
         """
         assert self._replica is not None
-        disk, view, entry = self._env.disk, self._replica.view, self._entry.value
+        disk = self._env.disk
+        view = self._replica.view
+        entry = self._entry.value
         # The node has just registered, so it has applied every entry that the cluster still has.
         lost_metadata = entry == _ENTRY_LOST or entry // _TERM_MODULUS > self._replica.applied_index
         by_id = {topic.id: topic for topic in view.topics.values()}
         removed = []
         for name, topic_name in self._fences.topics.items():
-            identity, directory = PartitionId.of_directory(name), data_dir.partition(name)
+            identity = PartitionId.of_directory(name)
+            directory = data_dir.partition(name)
             if identity is None:
                 continue
             topic = by_id.get(identity.topic_id)

@@ -101,7 +101,10 @@ class Agenda:
 
     def run_turn(self, now_ms: int) -> None:
         """Call the ready and due callbacks, oldest first, until the turn is over."""
-        ready, heap, works, now_s = self._ready, self._heap, self._works, self._clock.now_s
+        ready = self._ready
+        heap = self._heap
+        works = self._works
+        now_s = self._clock.now_s
         while heap and heap[0] <= now_ms:
             for work in works.pop(heappop(heap), ()):
                 del self._times[work]

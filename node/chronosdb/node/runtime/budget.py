@@ -73,7 +73,8 @@ class Budget:
         #: Ordered sets: the shares that hold memory, and the callbacks that wait for room.
         self.shares: dict[Share, None] = {}
         self._callbacks: dict[Callable[[], None], None] = {}
-        self._urgent, self._pages = _Lane(limit), _Lane(limit - limit // 4)
+        self._urgent = _Lane(limit)
+        self._pages = _Lane(limit - limit // 4)
         self._changed = Signal()
         self._log_at_s = -math.inf
 
@@ -95,7 +96,8 @@ class Budget:
         must charge the real size to a `Share` before, or soon after, the context ends. An `urgent`
         response may use the whole budget, and any other three quarters of it.
         """
-        lane, ticket = self._urgent if urgent else self._pages, trio.Event()
+        lane = self._urgent if urgent else self._pages
+        ticket = trio.Event()
         if not lane.waiting and lane.has_room(self.used):
             lane.building[ticket] = trio.current_time()
         else:
@@ -198,7 +200,8 @@ class Share:
 
     def resize(self, nbytes: int) -> None:
         """Set how much memory the holder has."""
-        budget, before = self._budget, self.nbytes
+        budget = self._budget
+        before = self.nbytes
         if self._closed or nbytes == before:
             return
         self.nbytes = nbytes

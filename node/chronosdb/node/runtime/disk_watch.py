@@ -92,7 +92,9 @@ class DiskWatch:
         The estimate is the longest of three times: the age of the oldest unfinished write, the
         duration of the last fsync, and the median duration of the last few.
         """
-        waiting_s, now_s, syncs = self.waiting_s(), self.now_s(), self._syncs.copy()
+        waiting_s = self.waiting_s()
+        now_s = self.now_s()
+        syncs = self._syncs.copy()
         last_began_s, last_ended_s = syncs[-1]
         if now_s - last_ended_s > _FRESH_S:
             return waiting_s or None
@@ -111,10 +113,14 @@ class WatchedDisk:
     def __init__(self, disk: Disk, watch: DiskWatch) -> None:
         self._disk = disk
         self._watch = watch
-        self.exists, self.size, self.listdir = disk.exists, disk.size, disk.listdir
-        self.read_file, self.read_uncached = disk.read_file, disk.read_uncached
+        self.exists = disk.exists
+        self.size = disk.size
+        self.listdir = disk.listdir
+        self.read_file = disk.read_file
+        self.read_uncached = disk.read_uncached
         self.is_redirected = disk.is_redirected
-        self.file_identity, self.lock = disk.file_identity, disk.lock
+        self.file_identity = disk.file_identity
+        self.lock = disk.lock
 
     def free_bytes(self, path: str) -> int:
         return self._disk.free_bytes(path)
@@ -147,8 +153,10 @@ class _WatchedFile:
     def __init__(self, file: File, watch: DiskWatch) -> None:
         self._file = file
         self._watch = watch
-        self.is_scarce, self.fd = file.is_scarce, file.fd
-        self.size, self.close = file.size, file.close
+        self.is_scarce = file.is_scarce
+        self.fd = file.fd
+        self.size = file.size
+        self.close = file.close
 
     def pread(self, n: int, pos: int) -> bytes:
         return self._file.pread(n, pos)

@@ -76,7 +76,9 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
     async def drive(self, turn: Turn, wall_ns: Callable[[], int]) -> None:
         """Call `turn` in every round, until cancelled. Its exceptions are raised here."""
         assert self._turn is _no_turn, "a process runs one node"
-        self._turn, self._wall_ns, self._failure = turn, wall_ns, Future()
+        self._turn = turn
+        self._wall_ns = wall_ns
+        self._failure = Future()
         try:
             await self._failure.get()
         finally:
@@ -130,7 +132,9 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
         pass, whichever comes first. An exception from a round is handed to the task that called
         `drive`.
         """
-        poller, alarm, now = self.poller, self._alarm, time.monotonic
+        poller = self.poller
+        alarm = self._alarm
+        now = time.monotonic
         ready = poller.poll(0)
         while True:
             try:
@@ -140,7 +144,8 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
                 self._turn = _no_turn
                 self._failure.set(error)
                 return
-            left_s, now_s = due_ms / 1e3 - self._wall_ns() / 1e9, now()
+            left_s = due_ms / 1e3 - self._wall_ns() / 1e9
+            now_s = now()
             if self._pass_s <= now_s:
                 return
             if (wake_s := min(now_s + left_s, self._pass_s)) <= now_s:

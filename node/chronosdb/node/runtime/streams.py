@@ -168,7 +168,8 @@ class TcpStream(Stream):
     @override
     async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         self._poller = poller = self._poller or current_poller()
-        buffer, count = poller.buffer, 0
+        buffer = poller.buffer
+        count = 0
 
         def on_readable() -> bool:
             nonlocal count

@@ -20,7 +20,8 @@ class Notifier:
         """Read systemd's variables and remove them, so that worker processes do not inherit them."""
         path = environ.pop("NOTIFY_SOCKET", "")
         self._path = "\0" + path[1:] if path.startswith("@") else path
-        timeout_us, pid = environ.pop("WATCHDOG_USEC", ""), environ.pop("WATCHDOG_PID", "")
+        timeout_us = environ.pop("WATCHDOG_USEC", "")
+        pid = environ.pop("WATCHDOG_PID", "")
         watched = timeout_us.isdecimal() and pid in ("", str(os.getpid()))
         self._heartbeat_s = int(timeout_us) / 1e6 / 2 if watched else 0
 

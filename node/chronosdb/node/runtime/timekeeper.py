@@ -297,7 +297,8 @@ class Timekeeper:
 
     def _note_move(self, by_ms: int) -> None:
         """Add a move, after cancelling it against the latest ones in the other direction."""
-        moves, skew_ms = self._moves, self.options.max_skew_ms
+        moves = self._moves
+        skew_ms = self.options.max_skew_ms
         left_ms = by_ms
         if by_ms < -skew_ms:
             self.undone = None

@@ -115,7 +115,9 @@ class WatchedViews:
         self._is_root = isinstance(watch, DiskWatch)
         self._database = _Database(watch) if isinstance(watch, DiskWatch) else watch
         self._prefix = prefix
-        self.last, self.compact, self.on_corruption = store.last, store.compact, store.on_corruption
+        self.last = store.last
+        self.compact = store.compact
+        self.on_corruption = store.on_corruption
 
     def get(self, key: bytes) -> bytes | None:
         return self._store.get(key) if CURRENT.reads is None else self.get_many([key])[0]
@@ -123,7 +125,8 @@ class WatchedViews:
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
         if (reads := CURRENT.reads) is None:
             return self._store.get_many(keys)
-        wanted, values = list(keys), self._kept(reads).values
+        wanted = list(keys)
+        values = self._kept(reads).values
         missing = [key for key in dict.fromkeys(wanted) if key not in values]
         for at in range(0, len(missing), _KEYS_MAX):
             self._database.read(partial(self._look_up, missing[at : at + _KEYS_MAX], values))

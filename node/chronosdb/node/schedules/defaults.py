@@ -26,7 +26,8 @@ def complete_spec(
     spec = replace(spec, timetable=timetable)
     if stored is None or spec == stored.spec or timetable.start_ms is not None:
         return spec
-    every_ms, start_ms = stored.rule.every_ms, stored.rule.start_ms
+    every_ms = stored.rule.every_ms
+    start_ms = stored.rule.start_ms
     # A start more than one interval away was explicit, and the new definition has removed it.
     if every_ms is None or every_ms != timetable.every_ms or start_ms > now_ms + every_ms:
         return spec
@@ -45,7 +46,8 @@ def complete_timetable(given: m.Timetable, stored: m.Timetable | None = None) ->
         given = _checked(given)
     gap, fold = _crontab_policy(given.cron)
     if stored is not None and (stored.gap, stored.fold) != _crontab_policy(stored.cron):
-        gap, fold = stored.gap, stored.fold
+        gap = stored.gap
+        fold = stored.fold
     return replace(
         given,
         gap=gap if given.gap == AUTO else given.gap,

@@ -91,7 +91,8 @@ class Overlaps:
         return refused
 
     async def _check(self, partition: Partition, request: CheckRuns) -> RunsChecked:
-        search, unfinished = _Search(partition, self._env.clock.now_ms()), {}
+        search = _Search(partition, self._env.clock.now_ms())
+        unfinished = {}
         for number, message_id in enumerate(request.ids, 1):
             info = self._metadata.view.schedules.get(message_id.partition("/")[0])
             until_ms = info.put_ms + _LEFT_BEHIND_MS if info and info.run_topic else math.inf
@@ -123,7 +124,8 @@ class _Search:
             return ""
         if found.state is EventState.PENDING:
             return "is not due yet"
-        groups, end = partition.groups, partition.end_position
+        groups = partition.groups
+        end = partition.end_position
         if groups and all(group.cursor.low >= end for group in groups.values()):
             return ""
         try:
@@ -134,9 +136,11 @@ class _Search:
             raise Overloaded(f"cannot read the previous run of a schedule: {error}") from error
 
     async def _why_unsettled(self, found: Found, until_ms: float) -> str:
-        partition, groups = self._partition, self._partition.groups
+        partition = self._partition
+        groups = self._partition.groups
         event = await partition.events.one(found.offset)
-        batch, row = event.stored.batch, event.start
+        batch = event.stored.batch
+        row = event.start
         due_ms = batch.due[row] if found.moved_ms is None else found.moved_ms
         position = await self._position(found.offset, max(due_ms, event.stored.published_at(row)))
         expired = min(batch.expires(row) or math.inf, until_ms) <= self._now_ms
@@ -150,7 +154,8 @@ class _Search:
         return ""
 
     async def _position(self, offset: int, fired_from_ms: int) -> int | None:
-        events, end = self._partition.events, self._partition.end_position
+        events = self._partition.events
+        end = self._partition.end_position
         start = self._fired_since(fired_from_ms)
         while offset not in self._positions and start < end:
             read = partial(events.reader().fired, [(start, min(end, start + _SCAN))])

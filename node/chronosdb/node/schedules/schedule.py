@@ -60,7 +60,8 @@ class Plan:
     @cached_property
     def rule(self) -> Recurrence:
         """The recurrence rule."""
-        timetable, put_ms = self.spec.timetable, self.info.put_ms
+        timetable = self.spec.timetable
+        put_ms = self.info.put_ms
         if timetable.end_ms is not None:  # It may have been edited after its end.
             put_ms = min(put_ms, timetable.end_ms - (timetable.every_ms or 0))
         return rule_of(timetable, put_ms)

@@ -199,7 +199,8 @@ class Scheduler:
 
     async def _round(self) -> int | None:
         """Publish the upcoming occurrences; return when the scheduler must next run, if ever."""
-        since_s, clock = self._leadership.since_s, self._env.clock
+        since_s = self._leadership.since_s
+        clock = self._env.clock
         occasion = self._occasion()
         is_routine = since_s == self._elected_s and occasion == self._rewound_for
         if is_routine and not await self._agenda.near(clock.now_ms()):
@@ -228,7 +229,8 @@ class Scheduler:
 
     async def _publish_and_record(self, ready: list[Plan], now_ms: int) -> ChronosError | None:
         """Publish the schedules' upcoming events and record their progress; return any error."""
-        allowed, errors = list[Plan](), list[ChronosError]()
+        allowed = list[Plan]()
+        errors = list[ChronosError]()
         for plan in ready:
             if self.is_allowed(plan.info):
                 allowed.append(plan)
@@ -249,7 +251,8 @@ class Scheduler:
             begun = [o for o in job.occurrences if plan.message_id(o).decode() == plan.info.run_id]
             if missed := len(job.occurrences) - 1:
                 logger.info("schedule %s skips %d missed occurrences", plan.info.name, missed)
-            job.skipped, job.occurrences = job.occurrences[-1], begun or job.occurrences[-1:]
+            job.skipped = job.occurrences[-1]
+            job.occurrences = begun or job.occurrences[-1:]
         runs = {plan: plan.message_id(job.occurrences[0]) for plan, job in single.items()}
         refused = await self.overlaps.admit(runs) if runs else {}
         for plan, why in refused.items():
@@ -319,7 +322,8 @@ class Scheduler:
             self._wake.set()
         schedules = self._metadata.view.schedules
         if self._leadership.is_leader is not self._was_leader or schedules is not self._woken_for:
-            self._was_leader, self._woken_for = self._leadership.is_leader, schedules
+            self._was_leader = self._leadership.is_leader
+            self._woken_for = schedules
             self._wake.set()
 
     def _changed(self, before: ScheduleInfo | None, info: ScheduleInfo | None) -> None:
@@ -332,7 +336,8 @@ class Scheduler:
 
 async def _jobs(plans: list[Plan], now_ms: int, budget: float = math.inf) -> list[_Job]:
     """Find the schedules' occurrences to publish now, up to about `budget` bytes."""
-    jobs, examined = list[_Job](), 0
+    jobs = list[_Job]()
+    examined = 0
     for plan in plans:
         jobs.append(job := _Job(plan, *plan.wanted(now_ms)))
         budget -= len(job.occurrences) * row_bytes(plan.spec.payload, plan.spec.meta)

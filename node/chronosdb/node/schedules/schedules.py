@@ -211,7 +211,9 @@ class Schedules:
                     return found
 
     async def _put(self, request: m.PutSchedule, caller: ScheduleCaller | None) -> m.ScheduleReply:
-        name, spec, paused = request.name, request.spec, request.paused
+        name = request.name
+        spec = request.spec
+        paused = request.paused
         catch_up_of(spec)
         await self._broker.lookup(partial(self._check_lead, spec))
         await self._check_occurs(name, self._complete(name, spec))
@@ -299,7 +301,8 @@ class Schedules:
         The previous scheduler may have stopped before it did so. A schedule that has published
         since its change is skipped: publishing resumes only after the cancellation is complete.
         """
-        schedules, from_ms = self._metadata.view.schedules, self._env.clock.now_ms() - _RECENT_MS
+        schedules = self._metadata.view.schedules
+        from_ms = self._env.clock.now_ms() - _RECENT_MS
         recent = [one for one in self._replaced if one[1] > from_ms and one[0].name in schedules]
         self._replaced.clear()
         self._replaced += [one for one in recent if schedules[one[0].name].done_ms <= one[1]]
@@ -415,7 +418,8 @@ class Schedules:
             The scheduled time up to which upcoming events fired before they could be cancelled,
             or `now_ms` if the first one did not fire.
         """
-        topic, plan = self._metadata.view.topics.get(info.topic), _plan(info)
+        topic = self._metadata.view.topics.get(info.topic)
+        plan = _plan(info)
         if topic is None or plan is None:
             return now_ms
         outcomes: dict[int, Change | ChronosError] = {}
@@ -485,7 +489,8 @@ class Schedules:
         return info
 
     def _describe(self, info: ScheduleInfo) -> m.Schedule:
-        plan, now_ms = _plan(info), self._env.clock.now_ms()
+        plan = _plan(info)
+        now_ms = self._env.clock.now_ms()
         next_ms = None if plan is None or info.paused else plan.first_after(now_ms)
         last_ms = None if plan is None else plan.last_ms(now_ms)
         return m.Schedule(

@@ -142,7 +142,8 @@ def _batches(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
         nbytes += row_bytes(row.payload, row.meta, row.key)
         if nbytes >= _BATCH_BYTES or stop == len(rows):
             yield rows[start:stop]
-            start, nbytes = stop, 0
+            start = stop
+            nbytes = 0
 
 
 def _is_unrecorded(message_id: bytes, info: ScheduleInfo) -> bool:

@@ -52,7 +52,8 @@ class LogScrubber:
         opened = target.opened
         if opened is None:
             return False
-        log, committed_lsn = opened.log, opened.state.applied_lsn
+        log = opened.log
+        committed_lsn = opened.state.applied_lsn
         stop_lsn = committed_lsn if stop_lsn is None else min(stop_lsn, committed_lsn)
         try:
             if lsn > log.start_lsn:

@@ -94,7 +94,8 @@ class Scrubber:
 
     def metrics(self) -> list[Metric]:
         """Return the scrub's metrics."""
-        logs, progress = self._logs, self._progress
+        logs = self._logs
+        progress = self._progress
         cursors = {"logs": progress.logs, "timers": progress.timers}
         return [
             single_metric("scrub_bytes", "Log bytes scrubbed.", logs.scrubbed_bytes, counts=True),
@@ -133,18 +134,22 @@ class Scrubber:
                 # A start in the future means that the clock was wrong: that must not stop the scrub.
                 while 0 <= (age_ms := now_ms() - cursor.started_ms) < self._interval_ms:  # noqa: ASYNC110
                     await trio.sleep(min(self._pause_s, (self._interval_ms - age_ms) / 1000))
-                cursor.partition, cursor.lsn, cursor.started_ms = (0, 0), 0, now_ms()
+                cursor.partition = (0, 0)
+                cursor.lsn = 0
+                cursor.started_ms = now_ms()
             for target in self._targets():
                 await trio.lowlevel.checkpoint()
                 if _key(target) < cursor.partition:
                     continue
                 if _key(target) > cursor.partition:
-                    cursor.partition, cursor.lsn = _key(target), 0
+                    cursor.partition = _key(target)
+                    cursor.lsn = 0
                 for _ in range(_ATTEMPTS):
                     if await visit(target):
                         break
                     await trio.sleep(_REOPEN_S)
-            cursor.partition, cursor.completed_ms = None, now_ms()
+            cursor.partition = None
+            cursor.completed_ms = now_ms()
 
     async def _scrub_log(self, target: ScrubTarget) -> bool:
         cursor = self._progress.logs
@@ -190,7 +195,8 @@ class Scrubber:
         await trio.lowlevel.checkpoint()
         if target.opened is None:
             return
-        log, directory = target.opened.log, target.identity.directory
+        log = target.opened.log
+        directory = target.identity.directory
         if (lsn := log.take_suspect_lsn()) is not None:
             await self._logs.scrub(target, lsn, lsn + 1)
         for known in list(self._progress.corrupt.get(directory, ())):

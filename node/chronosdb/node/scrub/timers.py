@@ -58,6 +58,7 @@ def _batches(parts: Iterable[Due]) -> Iterator[Due]:
             size += batch[-1].size
             if size >= _STEP_TIMERS:
                 yield joined(batch)
-                batch, size = [], 0
+                batch = []
+                size = 0
     if batch:
         yield joined(batch)

@@ -54,7 +54,9 @@ class TlsFiles:
 
     def __init__(self, env: Environment, config: Config) -> None:
         self._env = env
-        self.cert, self._key, self._ca = config.tls_cert, config.tls_key, config.tls_ca
+        self.cert = config.tls_cert
+        self._key = config.tls_key
+        self._ca = config.tls_ca
         #: Why the files on disk are not in use, or "".
         self.reload_error = ""
         self._reloading = trio.Lock()

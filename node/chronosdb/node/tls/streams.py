@@ -80,7 +80,9 @@ class TlsStream(Stream):
             records = self._session.encrypt(memoryview(data)[self._encrypted_bytes :])
         except TlsError as error:
             raise trio.BrokenResourceError(error.message) from None
-        records, self._unsent, self._encrypted_bytes = self._unsent + records, b"", 0
+        records = self._unsent + records
+        self._unsent = b""
+        self._encrypted_bytes = 0
         self._sending = True
         await self._transport.send_all(records)
         self._sending = False
@@ -95,7 +97,8 @@ class TlsStream(Stream):
 
         An end without TLS's closing alert is no error: all protocols delimit their requests.
         """
-        session, max_bytes = self._session, max_bytes or _READ_BYTES
+        session = self._session
+        max_bytes = max_bytes or _READ_BYTES
         try:
             while not (data := session.read(max_bytes)) and not session.ended:
                 if not (records := await self._transport.receive_some(max_bytes)):
@@ -108,7 +111,8 @@ class TlsStream(Stream):
     @override
     async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         assert isinstance(self._transport, Stream), "only accepted connections support this"
-        session, wants_more = self._session, True
+        session = self._session
+        wants_more = True
 
         def pass_on() -> bool:
             nonlocal wants_more

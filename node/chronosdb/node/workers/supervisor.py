@@ -72,7 +72,8 @@ class Supervisor:
             WorkerFailed: a worker failed to start or to stop cleanly.
             OSError: an address cannot be bound, or a directory cannot be created.
         """
-        config, disk = self._config, self._env.disk
+        config = self._config
+        disk = self._env.disk
         disk.mkdir(config.data_dir)
         lock = disk.lock(DataDir(config.data_dir).lock)
         try:
@@ -102,7 +103,8 @@ class Supervisor:
             lock.release()
 
     def _endpoints(self, workers: list[WorkerProcess]) -> WorkerEndpoints:
-        config, network = self._config, self._tls.network(workers=True)
+        config = self._config
+        network = self._tls.network(workers=True)
         secret = self._env.disk.read_file(worker_identity.secret_path(config.data_dir)).strip()
         endpoints = WorkerEndpoints(workers, network, secret)
         endpoints.site = Guard(WorkerProxy(workers, network, secret), config, self._tls.covers)
@@ -133,7 +135,8 @@ class Supervisor:
         identity: worker_identity.WorkersIdentity,
     ) -> None:
         """Start the existing workers, then add new ones to their cluster; wait until all serve."""
-        config, disk = self._config, self._env.disk
+        config = self._config
+        disk = self._env.disk
         gone = worker_identity.retired(disk, config)
         new = [n for n in workers if n != FIRST_WORKER and not self._is_admitted(n)]
         grown = [n for n in workers if n > identity.workers]

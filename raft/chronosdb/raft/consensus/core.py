@@ -358,7 +358,8 @@ class Core:
 
     def _should_elect(self) -> bool:
         """Return whether to start an election now. May start a pre-vote round instead."""
-        deadline, now_s = self._library.election_deadline_s, self._clock()
+        deadline = self._library.election_deadline_s
+        now_s = self._clock()
         if self.is_leader or not self.votes or deadline >= now_s:
             return False
         sole_voter = self.voters.names == (self._node_id,)

@@ -161,7 +161,8 @@ class SnapshotFacade:
             if not self._snapshots.exists():
                 return None
             image = memoryview(self._snapshots.image())
-        chunk, end = bytes(image[position : position + _CHUNK_BYTES]), position + _CHUNK_BYTES
+        chunk = bytes(image[position : position + _CHUNK_BYTES])
+        end = position + _CHUNK_BYTES
         is_last = end >= len(image)
         if not is_last:
             self._outgoing[transmissionID.id] = image, end
@@ -185,7 +186,8 @@ class SnapshotFacade:
         self._incoming += chunk
         if not is_last:
             return False
-        image, self._incoming = bytes(self._incoming), None
+        image = bytes(self._incoming)
+        self._incoming = None
         try:
             snapshot = decode_snapshot(image, "received snapshot")
         except StorageCorruptError as error:
@@ -204,7 +206,8 @@ class SnapshotFacade:
         A delayed rejection can make the leader send a snapshot twice. Installing the duplicate
         would discard entries that this node has since acknowledged or applied.
         """
-        newest, journal = snapshot.newest, self._journal
+        newest = snapshot.newest
+        journal = self._journal
         covered = bool(journal.entries) and newest.idx < journal.first_index
         return covered or journal.term_at(newest.idx) == newest.term
 

@@ -78,7 +78,8 @@ def _without_matching(message: Message, log: LogTerms) -> Message:
     Otherwise PySyncObj would truncate the local log after `prevLogIdx`, even where the entries
     match the leader's. This is workaround G2 in raft/README.md.
     """
-    previous, entries = message["prevLogIdx"], message["entries"]
+    previous = message["prevLogIdx"]
+    entries = message["entries"]
     if previous is None or log.term_at(previous) != message["prevLogTerm"]:
         return message  # PySyncObj asks for earlier entries
     matching = 0

@@ -241,7 +241,8 @@ class Library:
         self._set("readonlyNodes", reachable - voters)
         self._set("connectedNodes", set(reachable))
         self._reachable = reachable
-        next_index, matching = self._get("raftNextIndex"), self._get("raftMatchIndex")
+        next_index = self._get("raftNextIndex")
+        matching = self._get("raftMatchIndex")
         response_times = self._get("lastResponseTime")
         for node in tracked - matching.keys():
             next_index[node] = self._journal[-1].idx + 1

@@ -56,7 +56,9 @@ class HardState:
         assert term > self.term or self.voted_for in {None, voted_for}, (self.voted_for, voted_for)
         if not self.is_deferred:
             self._write(term, voted_for)
-        self.term, self.voted_for, self.is_dirty = term, voted_for, self.is_deferred
+        self.term = term
+        self.voted_for = voted_for
+        self.is_dirty = self.is_deferred
 
     def take_write(self) -> Write:
         """Return the work that makes the current term and vote durable."""

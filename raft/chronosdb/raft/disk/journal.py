@@ -180,13 +180,16 @@ class Journal:
 
     def take_write(self) -> Write:
         """Return the work that makes all changes durable. It must succeed before the next is run."""
-        pending, start, self._pending = self._pending, self._end, []
+        pending = self._pending
+        start = self._end
+        self._pending = []
         if not self._replace_file:
             records, self._end = encode_group(pending, start)
             return partial(self._append, records, start)
         # Include the truncated entries, which may still be restored.
         image = journal_image(self.entries + self._truncated)
-        self._end, self._replace_file = len(image), False
+        self._end = len(image)
+        self._replace_file = False
         return partial(self._rewrite_file, image)
 
     def _append(self, records: list[bytes], start: int) -> None:

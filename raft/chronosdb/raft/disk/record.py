@@ -65,7 +65,8 @@ def journal_image(entries: list[Entry]) -> bytes:
 
 def encode_group(entries: list[Entry], start: int) -> tuple[list[bytes], int]:
     """Encode entries for one write at byte offset `start`; return the buffers and end offset."""
-    records, position = [], start
+    records = []
+    position = start
     for entry in entries:
         record = _encode(entry, position, synced=start)
         records.append(record)
@@ -90,10 +91,12 @@ def scan(data: bytes, path: str) -> Scan:
     """Decode a journal file; raise StorageCorruptError if its durable part is corrupt."""
     sealed = _sealed_length(data, path)
     entries: list[Entry] = []
-    position, durable = _FILE_HEADER.size, sealed
+    position = _FILE_HEADER.size
+    durable = sealed
     while (record := _read(data, position)) is not None:
         _place(entries, record.entry, path)
-        position, durable = record.end, max(durable, record.synced)
+        position = record.end
+        durable = max(durable, record.synced)
     durable = max(durable, _synced_after(data, position))
     if position < durable:
         raise StorageCorruptError(

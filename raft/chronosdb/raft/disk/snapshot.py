@@ -53,7 +53,8 @@ def encode_in_steps(snapshot: Snapshot) -> Iterator[bytes | None]:
         if not isinstance(part, Iterator):
             pieces.append(packer.pack(part))
             continue
-        header, count = len(pieces), 0
+        header = len(pieces)
+        count = 0
         while rows := list(islice(part, _STEP_ROWS)):
             pieces.append(b"".join(map(packer.pack, rows)))
             count += len(rows)
@@ -111,7 +112,8 @@ class SnapshotFile:
     def install(self, image: bytes) -> None:
         """Replace the stored snapshot with an image that was encoded here, or verified."""
         if self._is_deferred:
-            self._image, self.is_dirty = image, True
+            self._image = image
+            self.is_dirty = True
         else:
             self._storage.write_file_atomic(self.path, image)
 

@@ -34,7 +34,8 @@ class Store:
     @classmethod
     def open(cls, storage: Storage, directory: str) -> Self:
         """Open or create the Raft files in an existing directory; raises StorageCorruptError."""
-        hard_state_path, journal_path = f"{directory}/ballot", f"{directory}/journal"
+        hard_state_path = f"{directory}/ballot"
+        journal_path = f"{directory}/journal"
         snapshots = SnapshotFile(storage, f"{directory}/snapshot")
         found = (storage.exists(hard_state_path), storage.exists(journal_path), snapshots.exists())
         match found:

@@ -119,9 +119,11 @@ class _Balancer:
     def _kept(self, wanted: Wanted) -> Replicas:
         """Return the present replicas that can be part of an even spread over the racks."""
         # Each rack gets `share` replicas if it has the nodes, and `extra` racks get one more.
-        share, extra = 0, min(wanted.copies, len(self._racks))
+        share = 0
+        extra = min(wanted.copies, len(self._racks))
         while extra > (larger := sum(size > share for size in self._rack_sizes.values())):
-            share, extra = share + 1, extra - larger
+            share = share + 1
+            extra = extra - larger
         kept: list[str] = []
         for node in filter(self._racks.__contains__, wanted.held):
             used = sum(self._racks[other] == self._racks[node] for other in kept)
@@ -157,7 +159,8 @@ class _Balancer:
         def fullness(node: str) -> tuple[int, int, str]:
             return tally.count[node], total.count[node], node
 
-        moves, sources = 0, set(self._racks)
+        moves = 0
+        sources = set(self._racks)
         while sources:
             source = max(sources, key=fullness)
             targets = [node for node in self._racks if tally.count[node] + 1 < tally.count[source]]
@@ -197,7 +200,8 @@ class _Balancer:
 
     def _can_replace(self, one: _Partition, old: str, new: str) -> bool:
         """Tell whether the partition would still use the racks evenly with `new` for `old`."""
-        left, entered = self._racks[old], self._racks[new]
+        left = self._racks[old]
+        entered = self._racks[new]
         fits = left == entered or one.racks.count(left) > one.racks.count(entered)
         return fits and new not in one.replicas
 
@@ -208,4 +212,5 @@ class _Balancer:
                     tally.remove(node, one)
                 for node in replicas[:end]:
                     tally.add(node, one)
-        one.replicas, one.racks = replicas, tuple(map(self._racks.__getitem__, replicas))
+        one.replicas = replicas
+        one.racks = tuple(map(self._racks.__getitem__, replicas))

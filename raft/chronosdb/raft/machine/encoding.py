@@ -83,7 +83,8 @@ def _partition_change(plain: Any) -> PartitionChange:
     match plain:
         case [str(topic), partition, version, str(leader), [*replicas], [*isr], bool(u), bool(a)]:
             if type(partition) is type(version) is int:
-                nodes, in_sync = _names(replicas), _names(isr)
+                nodes = _names(replicas)
+                in_sync = _names(isr)
                 return PartitionChange(topic, partition, version, leader, nodes, in_sync, u, a)
     raise UnsupportedCommandError("a partition change in a metadata command has invalid fields")
 

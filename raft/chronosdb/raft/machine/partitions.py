@@ -18,7 +18,9 @@ def change_problem(
     topic: TopicInfo, change: PartitionChange, may_hold: Callable[[str], bool]
 ) -> str | None:
     """Return why a partition change is invalid, or None. Its version is not checked here."""
-    replicas, isr, leader = change.replicas, change.isr, change.leader
+    replicas = change.replicas
+    isr = change.isr
+    leader = change.leader
     if not 1 <= len(replicas) <= REPLICAS_TOTAL_MAX or len(set(replicas)) != len(replicas):
         return f"a partition must have 1 to {REPLICAS_TOTAL_MAX} replicas on different nodes"
     unknown = [node for node in replicas if not may_hold(node)]

@@ -80,9 +80,11 @@ class Schedules:
         known = self._schedules.get(c.name)
         if known and known.matches(c.topic, c.definition, paused=c.paused):
             return Result(Status.OK, id=known.generation)
-        what, most = "schedules", limits.SCHEDULES_MAX
+        what = "schedules"
+        most = limits.SCHEDULES_MAX
         if level < FeatureLevel.V2:
-            what, most = f"{what} until `chronos cluster upgrade finalize`", limits.SCHEDULES_MAX_V1
+            what = f"{what} until `chronos cluster upgrade finalize`"
+            most = limits.SCHEDULES_MAX_V1
         if known is None and len(self._schedules) >= most:
             return too_many(what, most)
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)

@@ -23,7 +23,8 @@ class SortedMap(Mapping[K, V], Generic[K, V]):
 
     def __init__(self, items: Iterable[tuple[K, V]] = ()) -> None:
         values = dict(items)
-        keys, step = sorted(values), _LEAF_MAX // 2
+        keys = sorted(values)
+        step = _LEAF_MAX // 2
         #: Invariant: each is in key order and never modified. Only a sole leaf may be empty.
         self._leaves = [
             {key: values[key] for key in keys[start : start + step]}
@@ -97,7 +98,8 @@ class SortedMap(Mapping[K, V], Generic[K, V]):
         """Return a version with no, one or two leaves in place of the one at `index`."""
         new: SortedMap[K, V] = SortedMap.__new__(SortedMap)
         new._size = self._size - len(self._leaves[index]) + sum(map(len, leaves))
-        new._leaves, new._bounds = self._leaves.copy(), self._bounds
+        new._leaves = self._leaves.copy()
+        new._bounds = self._bounds
         new._leaves[index : index + 1] = leaves
         if len(leaves) != 1:
             new._bounds = self._bounds.copy()

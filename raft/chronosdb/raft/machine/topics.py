@@ -205,7 +205,8 @@ class Topics:
     def _change_refusal(
         self, item: PartitionChange, may_hold: Callable[[str], bool]
     ) -> Result | None:
-        topic, where = self._topics.get(item.topic), _where(item)
+        topic = self._topics.get(item.topic)
+        where = _where(item)
         if topic is None:
             return missing_topic(item.topic)
         if not 0 <= item.partition < topic.partitions:
@@ -231,7 +232,8 @@ class Topics:
         return Result(Status.OK)
 
     def _move_refusal(self, item: Move, may_hold: Callable[[str], bool]) -> Result | None:
-        topic, where = self._topics.get(item.topic), _where(item)
+        topic = self._topics.get(item.topic)
+        where = _where(item)
         if topic is None:
             return missing_topic(item.topic)
         if not 0 <= item.partition < topic.partitions:

@@ -23,7 +23,8 @@ class Webhooks:
 
     def swap(self, c: SwapWebhook, groups: Container[tuple[str, str]]) -> Result:
         """Create, replace or delete a record, provided that it has the expected definition."""
-        key, name = (c.topic, c.group), quoted(c.group)
+        key = (c.topic, c.group)
+        name = quoted(c.group)
         if key not in groups:
             return Result(Status.NOT_FOUND, f"topic {quoted(c.topic)} has no group {name}")
         if len(c.definition) + len(c.keys) > limits.WEBHOOK_BYTES_MAX:

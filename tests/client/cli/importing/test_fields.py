@@ -35,7 +35,8 @@ def test_every_field_reaches_the_event() -> None:
 
 def test_bytes_are_base64() -> None:
     event = parse(payload_b64="/wA=", key_b64="gA==")
-    assert (event.payload, event.key) == (b"\xff\x00", b"\x80")
+    assert event.payload == b"\xff\x00"
+    assert event.key == b"\x80"
 
 
 def test_json_output_of_a_stored_event_can_be_republished() -> None:
@@ -142,14 +143,16 @@ def test_a_json_payload_is_stored_as_json_text(written: str, stored: bytes) -> N
 @pytest.mark.parametrize("name", ["id", "message_id"])
 def test_a_number_is_an_id_or_a_key(name: str) -> None:
     event = parse(payload="", key=7, **{name: 42})
-    assert (event.message_id, event.key) == ("42", b"7")
+    assert event.message_id == "42"
+    assert event.key == b"7"
 
 
 def test_a_time_added_to_an_export_is_applied() -> None:
     exported = {"payload": "", "message_id": "i", "schedule_ts": NOW_MS, "expires_ts": NOW_MS + 9}
     assert parse(**exported, at="2030-01-01T00:00Z").schedule_ts == 1_893_456_000_000
     event = parse(**exported, after="1s", expires_after="1s")
-    assert (event.schedule_ts, event.expires_ts) == (NOW_MS + 1000, NOW_MS + 2000)
+    assert event.schedule_ts == NOW_MS + 1000
+    assert event.expires_ts == NOW_MS + 2000
 
 
 @pytest.mark.parametrize("name", ["at", "after", "expires_at", "id", "meta", "state", None])

@@ -68,7 +68,8 @@ def test_another_encoding_must_be_named() -> None:
 def test_columns_can_be_renamed_and_ignored() -> None:
     renames = {"Text": "payload", "Notes": "", "sent by": "meta.By"}
     [event] = read(b"Text,Notes,Sent By\na,b,c\n", renames=renames)
-    assert (event.payload, event.meta) == (b"a", {"By": "c"})
+    assert event.payload == b"a"
+    assert event.meta == {"By": "c"}
 
 
 @pytest.mark.parametrize("data", [b"", b"\xef\xbb\xbf\r\n", b"[ ]", b"id,payload"])

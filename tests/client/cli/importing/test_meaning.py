@@ -9,7 +9,8 @@ import pytest
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 
-AT, AT_MS = "2100-01-01T00:00:00Z", 4_102_444_800_000
+AT = "2100-01-01T00:00:00Z"
+AT_MS = 4_102_444_800_000
 COPY = "--dialect copy"
 EXPORT = {"message_id": "a", "schedule_ts": AT_MS, "partition": 0, "offset": 3, "payload": "x"}
 
@@ -43,20 +44,24 @@ def imported(broker, capsys, tmp_path):
 )
 def test_an_empty_due_time_is_refused_unless_it_is_said_to_mean_now(imported, content):
     events, errors = imported(content)
-    assert (events, "--empty-due now" in errors) == ([], True)
+    assert events == []
+    assert "--empty-due now" in errors
     [event], errors = imported(content, "--empty-due now")
-    assert (event.schedule_ts, errors) == (None, "")
+    assert event.schedule_ts is None
+    assert errors == ""
 
 
 def test_a_null_beside_a_due_time_is_no_error(imported):
     [event], _ = imported([{"payload": "x", "at": AT, "after": None, "expires_at": None}])
-    assert (event.schedule_ts, event.relative) == (AT_MS, False)
+    assert event.schedule_ts == AT_MS
+    assert event.relative is False
 
 
 @pytest.mark.parametrize(("at", "warns"), [(1, False), (2, True), (9_999, True)])
 def test_a_small_number_is_due_long_ago(imported, at, warns):
     [event], errors = imported([{"payload": "x", "at": at}])
-    assert (event.schedule_ts, "due at once" in errors) == (at, warns)
+    assert event.schedule_ts == at
+    assert ("due at once" in errors) == warns
 
 
 def test_a_dry_run_counts_what_is_due_now(chronos, tmp_path):
@@ -79,9 +84,12 @@ def test_a_dry_run_counts_what_is_due_now(chronos, tmp_path):
 def test_escapes_of_copy_are_refused_or_decoded(imported, cell, payload):
     content = f"id\tkey\tpayload\n1\t\\N\t{cell}\n"
     events, errors = imported(content)
-    assert (events, COPY in errors, "--dialect csv" in errors) == ([], True, True)
+    assert events == []
+    assert COPY in errors
+    assert "--dialect csv" in errors
     [event], _ = imported(content, COPY)
-    assert (event.key, event.payload.decode()) == (None, payload)
+    assert event.key is None
+    assert event.payload.decode() == payload
 
 
 @pytest.mark.parametrize(
@@ -95,7 +103,8 @@ def test_escapes_of_copy_are_refused_or_decoded(imported, cell, payload):
 )
 def test_copy_has_no_quotes_and_one_null(imported, content, payload):
     [event], _ = imported(content, COPY)
-    assert (event.key, event.payload) == (b"NULL", payload)
+    assert event.key == b"NULL"
+    assert event.payload == payload
 
 
 @pytest.mark.parametrize(
@@ -104,7 +113,8 @@ def test_copy_has_no_quotes_and_one_null(imported, content, payload):
 )
 def test_backslashes_stay_in_other_tables(imported, cell, flags):
     [event], errors = imported(f"id\tpayload\n1\t{cell}\n", flags)
-    assert (event.payload.decode(), errors) == (cell, "")
+    assert event.payload.decode() == cell
+    assert errors == ""
 
 
 @pytest.mark.parametrize(
@@ -164,7 +174,8 @@ def test_what_is_left_out_was_asked_for_or_is_reported_once(imported, content, f
 )
 def test_the_remaining_columns_become_a_json_payload(imported, content):
     [event], _ = imported(content, "--rest-as-payload --column order_id=id --column send_at=at")
-    assert (event.message_id, event.schedule_ts) == ("7", AT_MS)
+    assert event.message_id == "7"
+    assert event.schedule_ts == AT_MS
     assert json.loads(event.payload) == {"E-Mail": "zoë@example.com", "topic": "007"}
 
 
@@ -184,7 +195,9 @@ def test_a_payload_may_be_written_as_for_the_http_api(imported, content, payload
 def test_the_other_fields_may_be_written_as_for_the_http_api(imported):
     fields = {"key_base64": "/w==", "meta": {"b": {"base64": "/g=="}}, "expires_after": 600}
     [event], _ = imported([{"payload": "", "at": AT, **fields}])
-    assert (event.key, event.meta, event.expires_ts) == (b"\xff", {"b": b"\xfe"}, AT_MS + 600_000)
+    assert event.key == b"\xff"
+    assert event.meta == {"b": b"\xfe"}
+    assert event.expires_ts == AT_MS + 600_000
 
 
 def test_the_events_of_http_pages_keep_their_order_and_get_distinct_ids(imported):
@@ -202,4 +215,5 @@ def test_the_events_of_http_pages_keep_their_order_and_get_distinct_ids(imported
 )
 def test_json_lines_may_have_passed_through_copy(imported, flags, payload, warns):
     [event], errors = imported(r'{"payload": "a\\nb"}', flags)
-    assert (event.payload, COPY in errors) == (payload, warns)
+    assert event.payload == payload
+    assert (COPY in errors) == warns

@@ -75,7 +75,8 @@ async def test_snapshots_keep_accounts_and_schedule_owners(node, admin):
     await admin.schedules.put("s", topic="t", payload=b"", every=60)
     view = node.node.mode.metadata.view
     copy = decode_view(encode_view(view), "test")
-    assert (copy.accounts, copy.schedules["s"].owner) == (view.accounts, "admin")
+    assert copy.accounts == view.accounts
+    assert copy.schedules["s"].owner == "admin"
 
 
 async def test_changes_and_denials_are_audited(autojump_clock, caplog):
@@ -84,10 +85,14 @@ async def test_changes_and_denials_are_audited(autojump_clock, caplog):
             with pytest.raises(AuthError):
                 await db.delete_topic("t")
         topic, user, denial = audit_records(caplog)
-    assert (topic["user"], topic["operation"], topic["outcome"]) == ("admin", "create_topic", "ok")
+    assert topic["user"] == "admin"
+    assert topic["operation"] == "create_topic"
+    assert topic["outcome"] == "ok"
     assert user["arguments"]["grants"] == ["read:t"]
     assert user["arguments"]["token_hash"] == "(omitted)"
-    assert (denial["event"], denial["user"], denial["needs"]) == ("denied", "u", "administer:t")
+    assert denial["event"] == "denied"
+    assert denial["user"] == "u"
+    assert denial["needs"] == "administer:t"
 
 
 async def test_an_erasure_is_audited_with_its_key(autojump_clock, caplog):

@@ -45,7 +45,9 @@ async def test_only_an_assigned_certificate_name_identifies_a_user(node, admin):
 
 
 async def test_failed_logins_are_limited_without_locking_out_others(node, admin):
-    token, login, codes = await token_of(admin, "u"), node.node.service.login, []
+    token = await token_of(admin, "u")
+    login = node.node.service.login
+    codes = []
 
     async def fail():
         with pytest.raises((AuthError, Overloaded)) as caught:

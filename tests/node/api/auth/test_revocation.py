@@ -104,7 +104,8 @@ async def test_the_schedules_of_a_revoked_user_are_paused(autojump_clock, start)
 
 async def test_a_node_with_stale_metadata_does_not_expose_a_schedule(autojump_clock):
     async with secured_cluster(autojump_clock) as (nodes, admin):
-        token, leader = await token_of(admin, "u"), await nodes.raft_leader()
+        token = await token_of(admin, "u")
+        leader = await nodes.raft_leader()
         follower = next(n for n in nodes.running if n is not leader)
         session = await follower.node.service.login(Credentials(token))
         async with trio.open_nursery() as nursery:

@@ -12,7 +12,8 @@ from chronosdb.node.schedules.leadership import GRACE_S
 from tests.node.api.test_authorization import SPEC
 from tests.support.secured import ADMIN_TOKEN, secured_broker, secured_cluster, token_of
 
-OWN, SECRET = replace(SPEC, topic="t"), replace(SPEC, topic="secret")
+OWN = replace(SPEC, topic="t")
+SECRET = replace(SPEC, topic="secret")
 CHANGES = {
     "put": lambda session: session.put_schedule("s", spec=OWN),
     "resume": lambda session: session.pause_schedule("s", paused=False),
@@ -54,7 +55,9 @@ async def test_a_schedule_created_meanwhile_cannot_be_changed(autojump_clock, st
         with pytest.raises(AuthError):
             await CHANGES[change](user)
         info = leader.mode.metadata.view.schedules["s"]
-        assert (info.topic, info.paused, info.owner) == ("secret", paused, "admin")
+        assert info.topic == "secret"
+        assert info.paused == paused
+        assert info.owner == "admin"
 
 
 async def refused(change, session):
@@ -66,7 +69,8 @@ async def refused(change, session):
 async def test_no_version_of_the_metadata_has_a_schedule_without_an_owner(autojump_clock, start):
     async with start(autojump_clock) as (nodes, admin), trio.open_nursery() as nursery:
         leader, receiver = await leader_and_receiver(nodes)
-        metadata, seen = leader.mode.metadata, []
+        metadata = leader.mode.metadata
+        seen = []
 
         async def watch():
             while True:

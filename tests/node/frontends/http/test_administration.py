@@ -21,7 +21,8 @@ async def test_a_schedule_is_stored_paused_and_deleted(autojump_clock, start):
         await trio.sleep(0.5)
         await api.get("/schedules/b", 404)
         daily = await api.put("/schedules/c", topic="t", payload="", every="1d", tz="Europe/Berlin")
-        assert (made["warning"], "clocks change" in daily["warning"]) == (None, True)
+        assert made["warning"] is None
+        assert "clocks change" in daily["warning"]
 
 
 async def test_null_restores_the_default_of_a_topic_setting(autojump_clock):

@@ -122,7 +122,8 @@ async def test_only_whoami_works_without_a_token(autojump_clock):
             assert await status_of(Api(node, token="wrong"), name) == 401
         for token, user in ((None, None), (ADMIN_TOKEN, "admin")):
             identity = await Api(node, token=token).get("/whoami")
-            assert (identity["login_required"], identity["user"]) == (True, user)
+            assert identity["login_required"] is True
+            assert identity["user"] == user
 
 
 async def test_a_grant_covers_only_its_group_and_verb(autojump_clock):

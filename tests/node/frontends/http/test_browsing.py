@@ -61,12 +61,14 @@ async def test_letters_with_one_cause_are_counted_and_retried_together(autojump_
         tally = await api.get(LETTERS + "/causes")
         causes = [(one["cause"], one["count"], one["groups"]) for one in tally["causes"]]
         assert causes == [("OSError", 11, ["g"]), ("KeyError", 1, ["g"])]
-        assert (tally["count"], tally["more"]) == (12, False)
+        assert tally["count"] == 12
+        assert tally["more"] is False
         assert tally["by_group"] == {"g": 12}
         assert (await api.get(LETTERS + "/causes", sample=5))["more"]
         newest = await api.pages(LETTERS, "dead_letters", newest_first=True, limit=2)
         times = [letter["published_ts"] for letter in newest]
-        assert (len(set(ids(newest))), times) == (12, sorted(times, reverse=True))
+        assert len(set(ids(newest))) == 12
+        assert times == sorted(times, reverse=True)
         assert (await api.post(LETTERS + "/retry", cause="OSError"))["count"] == 11
         assert [one["cause"] for one in await api.pages(LETTERS, "dead_letters")] == ["KeyError"]
 

@@ -8,7 +8,8 @@ from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, s
 
 G = "/topics/t/groups/g"
 LETTERS = "/topics/t/dead-letters"
-ANN, BOB = {"host": "ann", "pid": 1}, {"host": "bob", "pid": 2}
+ANN = {"host": "ann", "pid": 1}
+BOB = {"host": "bob", "pid": 2}
 
 
 async def pull(api, **options):
@@ -126,7 +127,8 @@ async def test_a_running_event_keeps_its_worker_while_many_others_finish(api):
 async def test_a_late_ack_does_not_free_a_key_that_another_worker_handles(autojump_clock):
     async with standalone_api(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
         await publish(api, 2, key="k")
-        late, current = await pull(api, mode="keyed", limit=9), await pull(api, wait=5)
+        late = await pull(api, mode="keyed", limit=9)
+        current = await pull(api, wait=5)
         assert ids(late) == ids(current) == ["e0"]
         await settle(api, "ack", late)
         assert await pull(api) == []
@@ -234,10 +236,12 @@ async def test_a_continued_retry_leaves_letters_that_failed_again(api, monkeypat
     await publish(api, 300, key="k")
     await fail_all()
     monkeypatch.setattr(call, "_WORK_S", 0)
-    retried, cursor = 0, ""
+    retried = 0
+    cursor = ""
     while cursor is not None and retried <= 300:
         done = await api.post(LETTERS + "/retry", all=True, cursor=cursor)
-        retried, cursor = retried + done["count"], done["next"]
+        retried = retried + done["count"]
+        cursor = done["next"]
         await fail_all()
     assert retried == 300
     await api.post(LETTERS + "/retry", 400, all=True, cursor="1.")

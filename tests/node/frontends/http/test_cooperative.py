@@ -61,7 +61,8 @@ async def test_only_a_claimed_event_that_ran_alone_fails_by_a_timeout(autojump_c
 async def test_an_erasure_outwaits_the_buffers_and_refuses_claims(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
         await fired(api, 1, key="k")
-        events, pulled_s = await pull(api, worker=ANN), trio.current_time()
+        events = await pull(api, worker=ANN)
+        pulled_s = trio.current_time()
         await api.post("/topics/t/erase", key="k")
         assert trio.current_time() - pulled_s > 0.5
         await settle(api, "claim", events, 409, worker=ANN)

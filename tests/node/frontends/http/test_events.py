@@ -33,7 +33,9 @@ async def test_an_event_is_published_moved_and_cancelled_without_its_key(autojum
         await api.post(EVENTS + "?replace=true", **event | {"payload": "new"})
         await api.patch(EVENTS + "/a1", at=LATER)
         found = await api.get(EVENTS + "/a1")
-        assert (found["state"], found["payload"], found["schedule_ts"]) == ("pending", "new", LATER)
+        assert found["state"] == "pending"
+        assert found["payload"] == "new"
+        assert found["schedule_ts"] == LATER
         await api.delete(EVENTS + "/a1")
         refusal = await api.patch(EVENTS + "/a1", 409, at="now")
         assert refusal["details"] == {"outcome": "cancelled"}
@@ -62,7 +64,8 @@ async def test_content_is_the_same_for_the_python_client(api, db):
 async def test_a_cut_payload_stays_text(api):
     await publish(api, 1, payload="ééé")
     found = await api.get(EVENTS + "/e0", max_payload=3)
-    assert (found["payload"], found["payload_bytes"]) == ("é", 6)
+    assert found["payload"] == "é"
+    assert found["payload_bytes"] == 6
 
 
 async def test_any_id_can_be_addressed(autojump_clock):
@@ -73,7 +76,8 @@ async def test_any_id_can_be_addressed(autojump_clock):
 
 
 async def test_a_key_is_found_in_any_partition_and_spares_other_keys(api, node):
-    session, routed = node.node.service.session(ANONYMOUS), partition_for(b"k", b"", 3)
+    session = node.node.service.session(ANONYMOUS)
+    routed = partition_for(b"k", b"", 3)
     for partition, key in ((routed, b"other"), ((routed + 1) % 3, b"k")):
         await session.publish("t", partition, encode_batch([Row(b"a", LATER, key, b"", key)]))
     assert (await api.get(EVENTS + "/a", key="k"))["payload"] == "k"
@@ -111,11 +115,13 @@ async def test_a_request_that_runs_out_of_time_can_be_continued(api, monkeypatch
     assert 0 < len((await api.get(EVENTS))["events"]) < 100
     assert ids(await api.pages(EVENTS)) == [f"e{n}" for n in range(150)]
     for verb, options in (("reschedule", {"at": LATER - 1}), ("cancel", {"dry_run": True})):
-        counts, done = [], {"next": "", "more": True}
+        counts = []
+        done = {"next": "", "more": True}
         while done["more"]:
             done = await api.post(f"/topics/t/{verb}", all=True, cursor=done["next"], **options)
             counts.append(done["count"])
-        assert (sum(counts), len(counts) > 1) == (150, True)
+        assert sum(counts) == 150
+        assert len(counts) > 1
 
 
 @everywhere
@@ -129,7 +135,8 @@ async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, star
         move = {"all": True, "at": LATER + 5000}
         assert (await api.post("/topics/t/reschedule", **move, dry_run=True))["count"] == 391
         done = await api.post("/topics/t/reschedule", **move)
-        assert (done["count"], done["skipped"]) == (390, 1)
+        assert done["count"] == 390
+        assert done["skipped"] == 1
         assert await api.get("/topics/t/count", start=LATER + 5000) == {"count": 390}
         await api.post("/topics/t/reschedule", key="k", at="now")
         await trio.sleep(0.1)
@@ -180,7 +187,8 @@ async def test_any_id_can_be_addressed_in_the_query(autojump_clock):
         for n, name in enumerate(names):
             await api.patch(f"/topics/t/event?message_id={quote(name, safe='')}", at=2**41 + n)
             found = await api.get("/topics/t/event", message_id=name)
-            assert (found["message_id"], found["schedule_ts"]) == (name, 2**41 + n)
+            assert found["message_id"] == name
+            assert found["schedule_ts"] == 2**41 + n
             await api.delete("/topics/t/event", message_id=name)
             assert sorted(ids(await api.pages("/topics/t/events"))) == sorted(names[n + 1 :])
 
@@ -190,7 +198,8 @@ async def test_ids_and_keys_are_read_as_in_an_event_file(api):
         event = {"payload": "", "at": 2**41}
         stored = await api.post("/topics/t/events", id=number, key=number, **event)
         again = await api.post("/topics/t/events", message_id=f"{number}", key=f"{number}", **event)
-        assert (stored["message_id"], again["duplicate"]) == (str(number), True)
+        assert stored["message_id"] == str(number)
+        assert again["duplicate"] is True
         assert await api.get("/topics/t/count", key=f"00{number}") == {"count": 0}
         assert (await api.post("/topics/t/cancel", key=number))["count"] == 1
 

@@ -93,7 +93,8 @@ async def test_a_cluster_without_a_quorum_asks_to_retry(autojump_clock):
         await nodes["n3"].kill()
         with trio.fail_after(31):
             response = await Api(nodes["n1"]).send("POST", EVENTS, json={"payload": ""})
-        assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+        assert response.status_code == 503
+        assert response.headers["retry-after"] == "1"
         await nodes["n1"].kill()
 
 

@@ -158,7 +158,8 @@ def test_any_group_id_has_a_name_of_its_own_that_leads_back_to_it():
 async def test_any_node_creates_describes_and_deletes_a_topic(nodes):
     first, second, third = [await RawKafka.connect(node) for node in nodes.running]
     created = await create(first, num_partitions=2)
-    assert (created.num_partitions, created.replication_factor) == (2, 3)
+    assert created.num_partitions == 2
+    assert created.replication_factor == 3
     assert (await configs_of(second, "new"))["min.insync.replicas"] == "2"
     for code in (ErrorCode.none, ErrorCode.unknown_topic_id):
         deleted = await third.request("delete_topics", 6, topics=[{"topic_id": created.topic_id}])
@@ -181,13 +182,15 @@ async def test_a_group_is_listed_once_and_can_be_deleted_when_empty(nodes):
     group, other = (await leader.raw.request("describe_groups", 5, groups=["g", ""])).groups
     assert [m.member_assignment for m in group.members] == [assignment(0), assignment(1)]
     assert other.error_code is ErrorCode.invalid_group_id
-    assert (await listed("STABLE"), await listed("Empty")) == (["g"], [])
+    assert await listed("STABLE") == ["g"]
+    assert await listed("Empty") == []
     assert await delete() is ErrorCode.non_empty_group
     await leader.leave()
     await follower.leave()
     assert await listed("Empty") == ["g"]
     assert [await delete(), await delete()] == [ErrorCode.none, ErrorCode.group_id_not_found]
-    assert (await listed(), await leader.committed()) == ([], (-1, ""))
+    assert await listed() == []
+    assert await leader.committed() == (-1, "")
 
 
 async def test_an_offset_is_deleted_only_while_nobody_subscribes_to_its_topic(raw):

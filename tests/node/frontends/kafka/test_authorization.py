@@ -115,13 +115,12 @@ async def test_every_api_with_every_set_of_grants(clock):
 
 async def test_a_transactional_id_is_private_and_adds_no_access(clock):
     async with active_group(clock) as (_, user):
-        owner, other = (
-            Producer(await user("a", "publish:t")),
-            Producer(await user("b", "publish:x")),
-        )
+        owner = Producer(await user("a", "publish:t"))
+        other = Producer(await user("b", "publish:x"))
         await owner.init()
         await owner.write(b"mine")
-        other.id, other.epoch = owner.id, owner.epoch
+        other.id = owner.id
+        other.epoch = owner.epoch
         assert await other.end(commit=False) is ErrorCode.invalid_producer_id_mapping
         assert not await other.init()
         assert await other.send(b"theirs") is ErrorCode.topic_authorization_failed

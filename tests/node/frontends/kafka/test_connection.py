@@ -101,7 +101,8 @@ async def test_a_revocation_applies_to_a_running_long_poll(autojump_clock):
 async def test_unsupported_requests_get_errors_and_keep_the_connection(raw):
     await raw.send_frame(struct.pack(">hhih", API_KEYS["api_versions"], 99, 5, -1))
     reply = await raw.receive("api_versions", 0, 5)
-    assert (reply.error_code, bool(reply.api_keys)) == (ErrorCode.unsupported_version, True)
+    assert reply.error_code == ErrorCode.unsupported_version
+    assert bool(reply.api_keys)
     await raw.send_frame(struct.pack(">hhih", 10_000, 0, 6, -1))
     assert await raw.receive_frame() == struct.pack(">ih", 6, ErrorCode.unsupported_version)
     for api in ("consumer_group_heartbeat", "list_transactions"):
@@ -110,10 +111,8 @@ async def test_unsupported_requests_get_errors_and_keep_the_connection(raw):
 
 async def test_scram_is_refused_with_the_supported_mechanism(raw):
     reply = await raw.request("sasl_handshake", 1, mechanism="SCRAM-SHA-256")
-    assert (reply.error_code, *reply.mechanisms) == (
-        ErrorCode.unsupported_sasl_mechanism,
-        "PLAIN",
-    )
+    assert reply.error_code == ErrorCode.unsupported_sasl_mechanism
+    assert list(reply.mechanisms) == ["PLAIN"]
 
 
 async def test_malformed_input_closes_only_its_connection(autojump_clock, caplog):

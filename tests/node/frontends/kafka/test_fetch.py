@@ -10,11 +10,14 @@ from tests.support.kafka import RawKafka, kafka_broker, record, records_in
 
 
 async def test_a_long_poll_wakes_when_a_native_event_fires(node, db, raw):
-    due_ms, meta = node.now_ms + 3000, {"n": 1, "ok": True, "kafka.headers": b"\x7e"}
+    due_ms = node.now_ms + 3000
+    meta = {"n": 1, "ok": True, "kafka.headers": b"\x7e"}
     await db.publish("t", b"p", message_id="a", key=b"k", meta=meta, at=due_ms)
     [found] = records_in((await raw.fetch(wait_s=30)).records)
     assert 0 <= node.now_ms - due_ms <= 2
-    assert (found.key, found.value, found.timestamp) == (b"k", b"p", due_ms)
+    assert found.key == b"k"
+    assert found.value == b"p"
+    assert found.timestamp == due_ms
     assert found.headers == [
         ("n", b"1"),
         ("ok", b"true"),
@@ -50,7 +53,8 @@ async def test_a_long_poll_waits_for_min_bytes(raw):
 
 async def test_a_scattered_backlog_is_read_in_due_order_within_the_limit(autojump_clock):
     async with kafka_broker(autojump_clock, record_cache_bytes=0) as (node, db, raw):
-        numbers, base_ms = range(2000), node.now_ms - 5000
+        numbers = range(2000)
+        base_ms = node.now_ms - 5000
         events = [Event(payload=b"%d" % n, schedule_ts=base_ms + n) for n in numbers]
         await db.publish_many("t", events[999::-1])
         await db.publish_many("t", events[:999:-1])
@@ -68,7 +72,8 @@ async def test_expired_events_leave_gaps(node, db, raw):
     await trio.sleep(1)
     assert await raw.values(wait_s=1) == {1: b"p"}
     gap = (await raw.fetch(2, wait_s=1)).records
-    assert (int.from_bytes(gap[:8]), records_in(gap)) == (2, [])
+    assert int.from_bytes(gap[:8]) == 2
+    assert records_in(gap) == []
 
 
 async def test_every_version_fetches(raw):
@@ -77,7 +82,8 @@ async def test_every_version_fetches(raw):
     topics = [{"topic": "t", "topic_id": info.topic_id, "partitions": [{}]}]
     for version in range(4, 18):
         [result] = (await raw.request("fetch", version, topics=topics)).responses[0].partitions
-        assert (result.high_watermark, len(records_in(result.records))) == (1, 1)
+        assert result.high_watermark == 1
+        assert len(records_in(result.records)) == 1
 
 
 async def test_wrong_offsets_and_epochs_are_reported(raw):

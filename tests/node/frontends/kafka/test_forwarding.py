@@ -6,7 +6,9 @@ import trio
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.support.kafka import record, records_in
 
-DELAY, TIME, ID = "chronos-delay-ms", "chronos-schedule-ts", "chronos-event-id"
+DELAY = "chronos-delay-ms"
+TIME = "chronos-schedule-ts"
+ID = "chronos-event-id"
 
 
 async def fetched(raw, offset=0):

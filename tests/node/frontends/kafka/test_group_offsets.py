@@ -28,7 +28,8 @@ async def test_commits_bypass_raft_and_repeated_ones_write_nothing(node, raw):
     await Member(raw).commit(2)
     node.disk.calls.clear()
     assert await Member(raw).commit(2) is ErrorCode.none
-    assert (node.node.mode.metadata.applied_index, node.disk.calls) == (index, [])
+    assert node.node.mode.metadata.applied_index == index
+    assert node.disk.calls == []
 
 
 @pytest.mark.usefixtures("steady")

@@ -27,7 +27,8 @@ async def test_every_version_joins_syncs_and_leaves(raw):
         if version >= 4:
             assert (await member.join(version)).error_code is ErrorCode.member_id_required
         joined = await member.join(version)
-        assert (joined.leader, joined.protocol_name) == (member.id, "range")
+        assert joined.leader == member.id
+        assert joined.protocol_name == "range"
         assert [one.metadata for one in joined.members] == [subscription("t")]
         fields = member.identity | {"members": [member.identity]}
         for api, newest in (("sync_group", 5), ("heartbeat", 4), ("leave_group", 5)):

@@ -19,7 +19,8 @@ async def test_every_version_describes_topics_and_the_advertised_address(autojum
             names = [{"name": name} for name in ("t", "t", "unknown", "in valid")]
             reply = await raw.request("metadata", version, topics=names)
             [broker] = reply.brokers
-            assert (broker.host, broker.port) == ("broker.test", 19092)
+            assert broker.host == "broker.test"
+            assert broker.port == 19092
             assert [p.leader_id for p in reply.topics[0].partitions] == [broker.node_id]
             assert [topic.error_code for topic in reply.topics] == [
                 ErrorCode.none,
@@ -59,7 +60,8 @@ async def test_pages_list_every_partition_once(autojump_clock):
     async with kafka_broker(autojump_clock, partitions=3) as (_, db, raw):
         await db.create_topic("a", 2)
         for limit in (1, 2, 3, 9):
-            found, fields = [], {"response_partition_limit": limit}
+            found = []
+            fields = {"response_partition_limit": limit}
             while True:
                 reply = await raw.request("describe_topic_partitions", 0, **fields)
                 found += [
@@ -83,7 +85,8 @@ async def test_a_planned_move_is_listed_as_a_reassignment(autojump_clock, monkey
         monkeypatch.setattr(RouteFinder, "find", moving)
         reply = await raw.request("list_partition_reassignments", 0, topics=None)
         [move] = reply.topics[0].partitions
-        assert (move.partition_index, move.adding_replicas) == (1, (node_number("new"),))
+        assert move.partition_index == 1
+        assert move.adding_replicas == (node_number("new"),)
         assert move.replicas == move.adding_replicas + move.removing_replicas
 
 

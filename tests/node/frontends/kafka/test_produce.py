@@ -73,7 +73,8 @@ async def test_a_malformed_time_rejects_the_batch(autojump_clock):
 
 
 async def test_bad_batches_get_their_own_errors(autojump_clock):
-    good, huge = record_batch(record()), [record(bytes(2**20))] * 17
+    good = record_batch(record())
+    huge = [record(bytes(2**20))] * 17
     cases = [
         (good[:-1] + b"\1", ErrorCode.corrupt_message),
         (good + good, ErrorCode.invalid_record),
@@ -118,7 +119,8 @@ async def test_native_clients_find_a_record_in_a_foreign_partition(autojump_cloc
         sent = record(key=b"k", headers=[("h", b"text")], event_id="a", delay_ms=9000)
         await raw.produce(sent, partition=1 - partition_for(b"k", b"", 2))
         event = await db.get("t", "a", key=b"k")
-        assert (event.payload, event.meta["h"]) == (b"v", "text")
+        assert event.payload == b"v"
+        assert event.meta["h"] == "text"
         assert partition_for(b"j", b"", 2) == partition_for(b"k", b"", 2)
         assert (await db.cancel("t", "a", key=b"j")).outcome == "not_found"
         assert (await db.cancel("t", "a", key=b"k")).outcome == "cancelled"

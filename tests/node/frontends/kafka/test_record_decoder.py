@@ -34,7 +34,8 @@ def decoded(*records):
     header, data = open_batch(record_batch(*records), 2**20)
     decoder = RecordDecoder(header, NOW_MS, b"generated")
     list(decoder.steps(data))
-    batch, i = EventBatch(decoder.events()), len(records) - 1
+    batch = EventBatch(decoder.events())
+    i = len(records) - 1
     message_id = None if batch.message_id(i).startswith(b"generated") else batch.message_id(i)
     return message_id, batch.due[i], batch.flags[i], batch.key(i), batch.meta(i), batch.payload(i)
 

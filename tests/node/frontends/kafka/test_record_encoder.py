@@ -68,7 +68,9 @@ def test_an_event_does_not_depend_on_its_neighbors(usual, odd):
 
 def test_a_batch_ends_with_the_last_record_that_fits():
     rows = [produced(n, timestamp=NOW_MS) for n in range(COUNT)]
-    whole, header_bytes, record_bytes = fetched(rows), 61, 117
+    whole = fetched(rows)
+    header_bytes = 61
+    record_bytes = 117
     for count in (1, 2, COUNT - 1):
         assert fetched(rows, header_bytes + count * record_bytes) == whole[:count]
         assert fetched(rows, header_bytes + (count + 1) * record_bytes - 1) == whole[:count]

@@ -32,7 +32,8 @@ async def test_an_offset_holds_records_back_unless_the_topic_ignores_it(db, raw,
     await Member(raw).commit(1)
     await db.update_topic("t", retention_ignores_offsets=ignores, **SHORT)
     await trio.sleep(PASS_S)
-    assert (await first_offset(raw), await Member(raw).committed()) == (first, (1, ""))
+    assert await first_offset(raw) == first
+    assert await Member(raw).committed() == (1, "")
     await raw.produce(record())
     assert [one.lag for one in (await db.group("t", "g")).partitions] == [6 - max(1, first)]
     assert (await raw.fetch(1)).error_code.name == ("offset_out_of_range" if first else "none")
@@ -92,7 +93,8 @@ async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
         await trio.sleep(PASS_S)
         [directory] = (await raw.request("describe_log_dirs", 4, topics=None)).results
         assert directory.topics[0].partitions[0].partition_size < 2**20
-        assert (await db.count_pending("t"), await first_offset(raw)) == (1, 12)
+        assert await db.count_pending("t") == 1
+        assert await first_offset(raw) == 12
 
 
 async def test_the_first_offset_survives_a_failover(nodes):

@@ -54,7 +54,8 @@ async def test_a_seek_finds_the_first_record_that_consumers_see_with_such_a_time
 
 async def test_a_seek_reads_neither_the_distant_past_nor_a_block_twice(autojump_clock, monkeypatch):
     monkeypatch.setattr(time_search, "_SKEW_POSITIONS", 8)
-    read, starts = FiredLog.read, []
+    read = FiredLog.read
+    starts = []
     monkeypatch.setattr(
         FiredLog, "read", lambda log, at, *rest: starts.append(at) or read(log, at, *rest)
     )
@@ -62,10 +63,12 @@ async def test_a_seek_reads_neither_the_distant_past_nor_a_block_twice(autojump_
         await raw.produce(*(record(timestamp=n) for n in range(80)))
         await trio.sleep(5)
         await raw.produce(record(timestamp=(now_ms := node.now_ms)))
-        assert (await seek(raw, now_ms), starts) == ([(80, now_ms)], [72, 80])
+        assert await seek(raw, now_ms) == [(80, now_ms)]
+        assert starts == [72, 80]
         await seek(raw, 70)
         starts.clear()
-        assert (await seek(raw, 70), starts) == ([(70, 70)], [64])
+        assert await seek(raw, 70) == [(70, 70)]
+        assert starts == [64]
 
 
 @pytest.mark.parametrize("cache_bytes", [0, 2**20])

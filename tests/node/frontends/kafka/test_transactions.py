@@ -37,12 +37,14 @@ async def producing(clock, **settings):
 
 async def values(node, partition=0):
     result = await (await RawKafka.connect(node)).fetch(partition=partition)
-    assert (result.error_code, result.last_stable_offset) == (0, result.high_watermark)
+    assert result.error_code == 0
+    assert result.last_stable_offset == result.high_watermark
     return [one.value for one in records_in(result.records)]
 
 
 async def stable_offset(node):
-    raw, topics = await RawKafka.connect(node), [{"name": "t", "partition_indexes": [0]}]
+    raw = await RawKafka.connect(node)
+    topics = [{"name": "t", "partition_indexes": [0]}]
     reply = await raw.request("offset_fetch", 7, group_id="g", topics=topics, require_stable=True)
     [row] = reply.topics[0].partitions
     return reply.error_code or row.error_code or row.committed_offset
@@ -59,11 +61,14 @@ async def test_a_commit_shows_records_and_offsets_together(clock):
         await producer.write(b"c", partition=1)
         assert producer.result.base_offset < 0
         assert not await producer.send_offset(7, member)
-        assert (await values(node), await member.committed()) == ([], (-1, ""))
+        assert await values(node) == []
+        assert await member.committed() == (-1, "")
         assert await stable_offset(node) is UNSTABLE
         assert not await producer.end()
-        assert (await values(node), await values(node, 1)) == ([b"a", b"b"], [b"c"])
-        assert (await stable_offset(node), await member.committed()) == (7, (7, "m"))
+        assert await values(node) == [b"a", b"b"]
+        assert await values(node, 1) == [b"c"]
+        assert await stable_offset(node) == 7
+        assert await member.committed() == (7, "m")
 
 
 @pytest.mark.parametrize("commit", [False, True])
@@ -71,7 +76,8 @@ async def test_a_scheduled_record_fires_only_after_a_commit(node, db, producer, 
     await producer.write(record(b"overdue", delay_ms=1000), record(b"later", delay_ms=9000))
     await producer.send_offset(7, await Member.connect(node))
     await trio.sleep(5)
-    assert (await values(node), await db.count_pending("t")) == ([], 0)
+    assert await values(node) == []
+    assert await db.count_pending("t") == 0
     assert not await producer.end(commit)
     assert await values(node) == [b"overdue"] * commit
     await producer.write(b"next")
@@ -97,7 +103,8 @@ async def test_a_new_producer_aborts_and_fences_the_old_one(clock):
     async with producing(clock) as (node, _, old):
         await old.write(b"old")
         new = await Producer.start(node)
-        assert (new.id, new.epoch) == (old.id, old.epoch + 1)
+        assert new.id == old.id
+        assert new.epoch == old.epoch + 1
         await new.write(b"new")
         assert await old.send(b"late") is ErrorCode.invalid_producer_epoch
         assert [await old.begin(), await old.end(), await old.init()] == [FENCED] * 3
@@ -108,7 +115,8 @@ async def test_a_new_producer_aborts_and_fences_the_old_one(clock):
 async def test_the_requests_of_one_write_group_see_each_other(clock):
     async with producing(clock) as (node, _, old):
         await old.write(b"old")
-        new, codes = Producer(await RawKafka.connect(node)), []
+        new = Producer(await RawKafka.connect(node))
+        codes = []
 
         async def collect(request):
             codes.append(await request())
@@ -120,7 +128,8 @@ async def test_the_requests_of_one_write_group_see_each_other(clock):
                 nursery.start_soon(collect, request)
                 await trio.sleep(0.1)
             committer.pause(False)
-        assert (sorted(codes), await values(node)) == ([0, FENCED], [])
+        assert sorted(codes) == [0, FENCED]
+        assert await values(node) == []
 
 
 @pytest.mark.parametrize("restarted", [False, True])
@@ -135,7 +144,8 @@ async def test_a_transaction_times_out(clock, restarted):
         assert await stable_offset(node) is UNSTABLE
         await trio.sleep(7)
         producer.raw = await RawKafka.connect(node)
-        assert (await stable_offset(node), await producer.end()) == (-1, FENCED)
+        assert await stable_offset(node) == -1
+        assert await producer.end() == FENCED
         assert not await producer.init()
         await producer.write(b"quick")
         await producer.end()
@@ -153,10 +163,12 @@ async def test_successors_wait_until_a_commit_is_visible(clock):
         assert not await old.end()
         new = Producer(await RawKafka.connect(node))
         assert await new.init() is ErrorCode.concurrent_transactions
-        assert (await member.committed(), await stable_offset(node)) == ((7, "m"), UNSTABLE)
+        assert await member.committed() == (7, "m")
+        assert await stable_offset(node) == UNSTABLE
         slow.pause_writes(False)
         await trio.sleep(2)
-        assert (await new.init(), await stable_offset(node)) == (0, 7)
+        assert await new.init() == 0
+        assert await stable_offset(node) == 7
         assert await values(node, 1) == [b"state"]
 
 
@@ -165,7 +177,8 @@ async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(n
     assert not await producer.send_offset(1, follower)
     assert not await producer.end()
     await producer.begin()
-    committer, second = partition_of(node, LOG)._committer, await Member.connect(node)
+    committer = partition_of(node, LOG)._committer
+    second = await Member.connect(node)
     second.id = follower.id
     row = {"topics": [{"name": "t", "partitions": [{"committed_offset": 2}]}]}
     committer.pause(True)
@@ -182,7 +195,8 @@ async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(n
 
 async def test_the_first_versions_name_no_member_and_know_no_fencing(node, producer):
     await stable_pair(node)
-    request, identity = producer.raw.request, producer.identity
+    request = producer.raw.request
+    identity = producer.identity
     topics = [{"name": "t", "partitions": [{"committed_offset": 4}]}]
     await request("add_offsets_to_txn", 0, group_id="g", **identity)
     await request("txn_offset_commit", 0, group_id="g", topics=topics, **identity)
@@ -207,7 +221,8 @@ async def test_ids_deduplicate_and_cancel_as_outside_transactions(clock):
         await producer.write(record(None, event_id="timer"))
         assert await db.count_pending("t") == 1
         await producer.end()
-        assert (await db.count_pending("t"), await values(node)) == (0, [b"once"])
+        assert await db.count_pending("t") == 0
+        assert await values(node) == [b"once"]
         assert await letters(db, "t") == []
 
 
@@ -216,7 +231,8 @@ async def test_a_deleted_topic_gets_dead_letters_and_a_deleted_group_no_offset(n
     await producer.send_offset(1, member := await Member.connect(node))
     await db.delete_group("t", "g")
     await producer.end()
-    assert (await values(node), partition_of(node, "t").groups) == ([b"a"], {})
+    assert await values(node) == [b"a"]
+    assert partition_of(node, "t").groups == {}
     await producer.write(b"b")
     await producer.send_offset(2, member)
     await db.delete_topic("t")
@@ -231,7 +247,8 @@ async def test_limits(clock, monkeypatch):
     monkeypatch.setattr(producers, "OPEN_MAX", 2)
     monkeypatch.setattr(kafka_transactions, "COPIES_MAX", 1)
     async with producing(clock, max_delay_ms=1000) as (node, _, first):
-        second, third = await Producer.start(node, "2"), await Producer.start(node, "3")
+        second = await Producer.start(node, "2")
+        third = await Producer.start(node, "3")
         assert await first.begin(partition=1) is ErrorCode.unknown_topic_or_partition
         await first.write(bytes(3000))
         assert await first.send(record(delay_ms=2000)) is ErrorCode.invalid_record
@@ -250,13 +267,15 @@ async def test_the_oldest_idle_id_makes_room_and_epochs_roll_over(clock, monkeyp
     monkeypatch.setattr(producers, "_EPOCH_MAX", 1)
     async with producing(clock) as (node, _, busy):
         await busy.begin()
-        idle, _ = await Producer.start(node, "idle"), await Producer.start(node, "new")
+        idle = await Producer.start(node, "idle")
+        _ = await Producer.start(node, "new")
         assert await idle.begin() is ErrorCode.invalid_producer_id_mapping
         assert not await busy.end()
         first_id = busy.id
         await busy.init()
         await busy.init()
-        assert (busy.id != first_id, busy.epoch) == (True, 0)
+        assert busy.id != first_id
+        assert busy.epoch == 0
 
 
 async def test_a_full_disk_refuses_requests_until_there_is_room(clock):
@@ -301,7 +320,8 @@ async def test_an_unfinished_transaction_outlives_retention_and_a_restart(
     await reopen(node, how)
     producer.raw = await RawKafka.connect(node)
     assert not await producer.end()
-    assert (await values(node), await stable_offset(node)) == ([b"done", b"a"], 7)
+    assert await values(node) == [b"done", b"a"]
+    assert await stable_offset(node) == 7
 
 
 async def test_an_idle_producer_outlives_its_records(node, db, producer):

@@ -25,7 +25,8 @@ def copy_rows(lines: Iterable[str], delimiter: str) -> Iterator[list[str | None]
         if text != line and (len(text) - len(text.rstrip("\\"))) % 2:  # An escaped line break.
             held.append(line)
             continue
-        text, held = "".join((*held, text)), []
+        text = "".join((*held, text))
+        held = []
         if text == _END:
             yield []
         elif "\\" not in text:

@@ -114,7 +114,8 @@ class Header:
     def _object(self, cells: Sequence[str | None]) -> dict[str, object]:
         self._check_untitled(cells)
         values: dict[str, object] = dict(self._no_due)
-        meta, rest = {}, {}
+        meta = {}
+        rest = {}
         for index, (name, cell) in enumerate(zip(self._fields, cells, strict=False)):
             value = (cell or "").strip()
             if self._is_rest[index]:
@@ -198,7 +199,8 @@ def csv_records(texts: Iterable[str], header: Header, header_line: int) -> Itera
             batch_end = batch_end or lines.arrived
             if lines.row_start > batch_end:
                 yield records
-                records, batch_end = [], 0
+                records = []
+                batch_end = 0
     except UnreadableInput:
         yield records
         raise
@@ -243,4 +245,6 @@ class _RowLines:
 
     def start_row(self) -> None:
         """Note that the lines taken so far form complete rows."""
-        self.row_start, self.row, self._row_chars = self._taken + 1, [], 0
+        self.row_start = self._taken + 1
+        self.row = []
+        self._row_chars = 0

@@ -86,7 +86,8 @@ class EventFile:
             raise Failure(str(error)) from None
         if records is None:
             return None
-        batch, now_ms = Batch(), self._now_ms()
+        batch = Batch()
+        now_ms = self._now_ms()
         for record in records:
             try:
                 event = self._parse(record, now_ms)

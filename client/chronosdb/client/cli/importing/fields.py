@@ -164,7 +164,8 @@ def reshaped(text: str, options: ReadOptions) -> str:
 
 def _reshaped(text: str, options: ReadOptions) -> str:
     values: dict[str, object] = {}
-    rest, meta = {}, {}
+    rest = {}
+    meta = {}
     for title, value in _decode_object(text).items():
         name = options.field_of(title)
         if options.rest_as_payload and is_rest(name):
@@ -322,7 +323,9 @@ def _message_id(fields: _Fields) -> str | None:
 
 
 def _due_ms(fields: _Fields, now_ms: int, options: ReadOptions) -> int | None:
-    at, after, stored = fields.at, fields.after, fields.schedule_ts
+    at = fields.at
+    after = fields.after
+    stored = fields.schedule_ts
     if after is not UNSET and after is not None:
         if at not in _ABSENT:
             raise _both("at", "after")

@@ -80,7 +80,8 @@ def _detect(head: Iterator[str], options: ReadOptions) -> _Reader:
 
 def _two_characters(texts: Iterator[str]) -> str:
     """Join texts until they hold two characters other than white space, or the input ends."""
-    parts, visible = [], 0
+    parts = []
+    visible = 0
     while visible < 2 and (text := next(texts, None)) is not None:
         parts.append(text)
         visible += len(text.strip())

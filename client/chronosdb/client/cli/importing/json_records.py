@@ -27,7 +27,8 @@ _PAGE: Final = re.compile(r'\{\s*"(?:events|dead_letters)"\s*:\s*\[')
 
 def json_events(batches: Iterable[list[Record]], options: ReadOptions) -> Iterator[list[Record]]:
     """Replace each page of the HTTP API by its events, and apply the options to all objects."""
-    number, is_cut = 0, False
+    number = 0
+    is_cut = False
     for batch in batches:
         records = []
         for written in batch:
@@ -106,9 +107,11 @@ class _ObjectScanner:
 
     def feed(self, text: str) -> Iterator[Record]:
         """Yield the objects that end in `text`."""
-        start, at = 0, self._skip
+        start = 0
+        at = self._skip
         while found := self._pattern.search(text, at):
-            char, at = found[0], found.end()
+            char = found[0]
+            at = found.end()
             if not self._depth:
                 self._line += text.count("\n", start, at)
                 start = found.start()
@@ -135,7 +138,8 @@ class _ObjectScanner:
 
     def _between_objects(self, char: str) -> None:
         if char == "{":
-            self._depth, self._pattern = 1, _IN_OBJECT
+            self._depth = 1
+            self._pattern = _IN_OBJECT
         elif char == ("]" if self._in_array else "["):
             self._in_array = not self._in_array
         else:
@@ -149,7 +153,9 @@ class _ObjectScanner:
         self._items += 1
         record = Record(self._line, content, self._items)
         self._line += content.count("\n")
-        self._held, self._held_chars, self._pattern = [], 0, _BETWEEN
+        self._held = []
+        self._held_chars = 0
+        self._pattern = _BETWEEN
         return record
 
     def _hold(self, rest: str) -> None:

@@ -89,7 +89,8 @@ def split_lines(texts: Iterable[str], max_chars: int = MAX_RECORD_CHARS) -> Iter
         # A final CR is held back, because it may be the first half of a CRLF.
         if end := max(text.rfind("\n"), text.rfind("\r", 0, -1)) + 1:
             lines = _LINE.findall("".join((*held, text[:end])))
-            held, held_chars = [], 0
+            held = []
+            held_chars = 0
             count += len(lines)
             yield lines
         held.append(text[end:])

@@ -129,15 +129,20 @@ class _Request(BaseHTTPRequestHandler):
     timeout = 5
 
     def do_GET(self) -> None:
-        status, kind, body = HTTPStatus.OK, "text/plain", b"ok\n"
+        status = HTTPStatus.OK
+        kind = "text/plain"
+        body = b"ok\n"
         match self.path.partition("?")[0]:
             case "/metrics":
-                kind, body = CONTENT_TYPE_LATEST, generate_latest(_Metrics(self.server.snapshot()))
+                kind = CONTENT_TYPE_LATEST
+                body = generate_latest(_Metrics(self.server.snapshot()))
             case "/health":
                 if not self.server.snapshot().healthy:
-                    status, body = HTTPStatus.SERVICE_UNAVAILABLE, b"no process can take events\n"
+                    status = HTTPStatus.SERVICE_UNAVAILABLE
+                    body = b"no process can take events\n"
             case _:
-                status, body = HTTPStatus.NOT_FOUND, b"this worker serves /health and /metrics\n"
+                status = HTTPStatus.NOT_FOUND
+                body = b"this worker serves /health and /metrics\n"
         self.send_response(status)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))

@@ -142,7 +142,8 @@ class Pool:
                     self._ended(child, code)
 
     def _start(self) -> None:
-        context, app = multiprocessing.get_context("spawn"), self._app
+        context = multiprocessing.get_context("spawn")
+        app = self._app
         ours, theirs = context.Pipe()
         shared = app.server, app.timeout_s, app.json, app.credentials
         process = context.Process(target=_run_child, args=(shared, self._options, theirs))
@@ -202,7 +203,8 @@ def _watching(changed: threading.Event) -> Iterator[None]:
             changed.set()
 
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
-    done, thread = threading.Event(), threading.Thread(target=watch, daemon=True)
+    done = threading.Event()
+    thread = threading.Thread(target=watch, daemon=True)
     thread.start()
     try:
         yield
@@ -236,7 +238,8 @@ def _serve(process: WorkerProcess, pipe: Connection) -> None:
 
     # Terminals and systemd signal the parent too, so only the parent counts signals.
     process.on_signal = lambda: process.stop(1)
-    process.on_status, process.on_call = report, totals.record
+    process.on_status = report
+    process.on_call = totals.record
     threading.Thread(target=obey, daemon=True).start()
     try:
         process.run()

@@ -77,7 +77,8 @@ class WorkerProcess:
 
     def run(self) -> None:
         """Handle events until stopped. Raises ChronosError or Failure."""
-        deadline_s, reported = time.monotonic() + self._options.wait_s, ""
+        deadline_s = time.monotonic() + self._options.wait_s
+        reported = ""
         with on_signals(STOP_SIGNALS, self.on_signal, replace=True):
             while not self._urgency:
                 try:

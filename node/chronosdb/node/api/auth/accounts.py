@@ -75,7 +75,8 @@ class Accounts:
     async def revoke(self, name: str, grants: list[str]) -> None:
         """Remove grants from a user. Raise NotFound unless it has exactly these grants."""
         directory = await self._latest(name)
-        user, revoked = directory.user(name), set(canonical(grants))
+        user = directory.user(name)
+        revoked = set(canonical(grants))
         if missing := revoked.difference(user.grants):
             raise NotFound(
                 f"user {name!r} has no grant {quoted(min(missing))}, so nothing was revoked; its"
@@ -110,7 +111,8 @@ class Accounts:
 
     async def delete_role(self, name: str) -> None:
         """Delete a role. Raise Conflict if a user has it."""
-        directory, held = await self._latest(name), ROLE_PREFIX + name
+        directory = await self._latest(name)
+        held = ROLE_PREFIX + name
         _check_roles(directory, [held])
         for user in directory.users.values():
             if held in user.grants:
@@ -149,7 +151,8 @@ class Accounts:
 
 def page(accounts: Mapping[str, T], after: str) -> list[T]:
     """Return as many of the users or roles that sort after `after` as fit into one response."""
-    found, nbytes = [], 0
+    found = []
+    nbytes = 0
     for name, account in accounts.items():
         if name > after:
             nbytes += len(encode(account))

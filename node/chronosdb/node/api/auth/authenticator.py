@@ -55,7 +55,8 @@ class Authenticator:
 
     async def login(self, credentials: Credentials) -> UserPolicy:
         """Verify credentials and return the policy of a new session. See `Service.login`."""
-        token, address = credentials.token, credentials.address
+        token = credentials.token
+        address = credentials.address
         proof = hash_token(token) if token else credentials.certificate_name or ""
         try:
             user = await self._verify(proof, credentials)
@@ -63,7 +64,8 @@ class Authenticator:
             source = Principal(ANONYMOUS.name, address)
             self.refusals.record("login_failed", source, reason=error.message)
             raise
-        principal, limit = Principal(user.name, address), user.max_connections
+        principal = Principal(user.name, address)
+        limit = user.max_connections
         if 0 < limit <= len(self._sessions.get(user.name, ())):
             self.refusals.record("limited", principal, max_connections=limit)
             raise Overloaded(
@@ -111,7 +113,8 @@ class Authenticator:
         lock out others behind the same proxy. The administrator's token waits like a wrong one,
         or the response time would confirm a guess.
         """
-        address, directory = credentials.address, self._accounts.directory
+        address = credentials.address
+        directory = self._accounts.directory
         stored = proof in directory.by_token or proof in directory.by_certificate
         delay_s = 0.0 if stored else self._failures.delay_s(address)
         if delay_s > _WAIT_MAX_S:

@@ -133,7 +133,8 @@ class FiredLog:
         return FiredEvents(position, due.due_ms[: visible.done].tolist(), runs, None, times)
 
     async def _fire_times(self, position: int, count: int) -> list[tuple[int, int]]:
-        events, stop = self._partition.events, position + count
+        events = self._partition.events
+        stop = position + count
         times = fire_times(events.cached.fire, position, stop)
         if times is None:
             times = await events.in_thread(partial(events.reader().fire_times, position, stop))
@@ -143,7 +144,8 @@ class FiredLog:
         return [(at - position, to_clock(fired_ms)) for at, fired_ms in times]
 
     async def _read(self, position: int, nbytes: int) -> tuple[Due, list[Slice]]:
-        events, end = self._partition.events, self._partition.end_position
+        events = self._partition.events
+        end = self._partition.end_position
         if (
             end - position <= _TAIL
             and (due := events.cached.fired([(position, end)])).size
@@ -156,12 +158,14 @@ class FiredLog:
     async def _read_compacted(
         self, position: int, nbytes: int, visible: GroupFilter
     ) -> FiredEvents:
-        events, kept = self._partition.events, self._partition.kept
+        events = self._partition.events
+        kept = self._partition.kept
         first = min(kept.positions.following(position, 1), default=position)
         if (found := await events.in_thread(partial(kept.read, first))) is None:
             raise OutOfRange(f"position {position} has just been deleted")
         stop = min(found[1], position + _SPAN_MAX)
-        rows, pages = found[0].between(position, stop), []
+        rows = found[0].between(position, stop)
+        pages = []
         if len(rows.offsets):
             pages = await events.pages(rows.offsets, nbytes, events.reader(skip_lost=True))
         places = (rows.positions - position).tolist()
@@ -182,7 +186,8 @@ class FiredLog:
 
     async def fired_since(self, time_ms: int) -> int:
         """Return the position of the first event that fired at or after `time_ms`, or the end."""
-        log, (start, end, _) = self._partition.history().log, self.positions
+        log = self._partition.history().log
+        (start, end, _) = self.positions
         log_ms = self._partition.times.to_log(time_ms)
 
         def find() -> int:

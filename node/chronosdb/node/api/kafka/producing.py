@@ -61,7 +61,8 @@ async def first_position(partition: Partition, offset: int, count: int) -> int |
 
     Return None unless they fired together and in offset order, starting with the one at `offset`.
     """
-    pending, end = partition.timers.pending, partition.end_position
+    pending = partition.timers.pending
+    end = partition.end_position
     if offset in pending or offset + count - 1 in pending:
         return None
 
@@ -90,7 +91,8 @@ async def cancel_elsewhere(
 
     Kafka clients send a record without a key to any partition, and hash keys in different ways.
     """
-    topic, batch = partition.id.topic, effects.batch
+    topic = partition.id.topic
+    batch = effects.batch
 
     async def is_here(i: int) -> bool:
         if (found := await partition.read(partition.find, batch.message_id(i))) is None:

@@ -63,7 +63,8 @@ class RouteFinder:
 
     async def find(self, names: list[str] | None) -> Routes:
         """Return the routes to those of the named topics that exist; None selects all topics."""
-        metadata, me = self._metadata, self._fanout.me
+        metadata = self._metadata
+        me = self._fanout.me
         if any(name not in metadata.view.topics for name in names or ()):
             # Another node may have just created the topic.
             with trio.move_on_after(_WAIT_MS / 1000), suppress(ChronosError):
@@ -80,7 +81,8 @@ class RouteFinder:
         return Routes(self._cluster_id, metadata.leader, me, nodes, topics, view.feature_level)
 
     async def _refresh(self) -> None:
-        view, fanout = self._metadata.view, self._fanout
+        view = self._metadata.view
+        fanout = self._fanout
         stale = [
             node
             for node in fanout.nodes()

@@ -58,7 +58,8 @@ class TimeSearch:
 
     async def _scan(self, position: int, time_ms: int, *, highest: bool) -> Found | None:
         """Find the first timestamp of at least `time_ms` from `position` on, or the `highest`."""
-        found, position = None, max(position, self._start)
+        found = None
+        position = max(position, self._start)
         while position < self._end:
             block = position // _BLOCK
             stop = (block + 1) * _BLOCK
@@ -73,7 +74,8 @@ class TimeSearch:
                 if stamp >= time_ms:
                     if not highest:
                         return at, stamp
-                    found, time_ms = (at, stamp), stamp + 1
+                    found = (at, stamp)
+                    time_ms = stamp + 1
         return found
 
     async def _read(self, position: int, stop: int) -> tuple[list[Found], int]:

@@ -227,7 +227,8 @@ class KafkaTransactions:
         async def abort(key: bytes) -> None:
             await _write(leader, partial(producers.time_out, key=key, spare_id=self._new_id()))
 
-        now_ms, states = self._env.clock.now_ms(), leader.producers.open
+        now_ms = self._env.clock.now_ms()
+        states = leader.producers.open
         if overdue := [key for key, one in states.items() if producers.is_overdue(one, now_ms)]:
             await run_each(overdue, abort, _CONCURRENT)
             logger.info("aborted %d Kafka transactions that exceeded their timeout", len(overdue))
@@ -269,7 +270,8 @@ async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:
     for entry in map(entry_of, request.items):
         parts = entries_of(entry.target, entry.effects, limit) if entry.verbs else [entry]
         entries += (KafkaEntry(one.target, one.verbs, one.batch, entry.offset) for one in parts)
-    nbytes, batch = _check_size(entries, limit), None
+    nbytes = _check_size(entries, limit)
+    batch = None
     identity = Identity(request.producer_id, request.epoch)
     if (numbering := request.numbering) is not None:
         # Sequence numbers are per partition, and receipts are per producer id.

@@ -54,7 +54,8 @@ class ClusterOperations(BaseSession):
         timeline = await self._backend.timelines.read(
             lambda name: topic in {None, name} and self._may_describe_topic(name)
         )
-        topics, paused = [], defaultdict(list)
+        topics = []
+        paused = defaultdict(list)
         for (name, group), info in self._backend.metadata.view.groups.items():
             if info.paused_ms and self._may(Action.DESCRIBE, Kind.GROUP, name, group):
                 paused[name].append(group)

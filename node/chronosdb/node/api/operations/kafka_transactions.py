@@ -70,7 +70,8 @@ class KafkaTransactionOperations(BaseSession):
         transactional_id: str,
     ) -> None:
         """Durably add publishes and cancellations to a transaction. Works on any node."""
-        key, effects = self._key(transactional_id), produced_effects(batch, verbs)
+        key = self._key(transactional_id)
+        effects = produced_effects(batch, verbs)
         self.policy.charge(effects.batch.count)
         transactions = self._backend.kafka_transactions
         await transactions.hold_records(key, topic, partition, effects, sequenced)

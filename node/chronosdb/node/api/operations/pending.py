@@ -107,7 +107,8 @@ async def _read_page(partition: Partition, page: Page, page_bytes: int) -> m.Pen
             if is_full := stop < events.batch.count or builder.nbytes >= nbytes:
                 break
     count = builder.count
-    due_ms, offsets = page.rows.due_ms[:count], page.rows.offsets[:count]
+    due_ms = page.rows.due_ms[:count]
+    offsets = page.rows.offsets[:count]
     cut = count < page.rows.size
     return m.PendingPage(
         NO_REQUEST,

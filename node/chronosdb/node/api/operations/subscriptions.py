@@ -89,7 +89,9 @@ class SubscriptionOperations(BaseSession):
         `client` is the name shown in the group's member list.
         """
         assert self._sink is not None, "a subscription needs a session with a sink"
-        number, consumers, sink = request.subscription, self._backend.consumers, self._sink
+        number = request.subscription
+        consumers = self._backend.consumers
+        sink = self._sink
         if number in self._subscriptions:
             raise Conflict(f"subscription {number} already exists; subscribe with an unused id")
         member = Subscription(

@@ -103,5 +103,6 @@ class TopicOperations(BaseSession):
         )
 
     def _topic_reply(self, info: TopicInfo, *, created: bool = False) -> m.TopicReply:
-        nodes, version = self._broker.addresses(), self._broker.version
+        nodes = self._broker.addresses()
+        version = self._broker.version
         return m.TopicReply(NO_REQUEST, self._topic_info(info), created, nodes, version)

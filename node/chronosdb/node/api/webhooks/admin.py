@@ -285,14 +285,13 @@ class WebhookAdmin:
         return found[0]
 
     def _webhook(self, key: Key, status: m.WebhookStatus | None) -> m.Webhook:
-        definition, group = (
-            decode_definition(self._record(key).definition),
-            self._broker.group(*key),
-        )
+        definition = decode_definition(self._record(key).definition)
+        group = self._broker.group(*key)
         controls = controls_of(group)
         policy = self._broker.retry_policy(key[0]).overridden(group.controls)
         newest, *older = definition.secrets
-        now_ms, node = self._clock.now_ms(), self.targets.node_of(key[0])
+        now_ms = self._clock.now_ms()
+        node = self.targets.node_of(key[0])
         silence = f"node {node} did not report on it" if node else "its topic has no leader"
         return m.Webhook(
             *key,

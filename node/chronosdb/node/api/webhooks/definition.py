@@ -119,7 +119,8 @@ def own_headers(record: WebhookRecord) -> OwnHeaders:
 
 def with_headers(record: WebhookRecord, headers: Mapping[str, str]) -> WebhookRecord:
     """Return a record with these headers instead of its own."""
-    definition, vault = decode_definition(record.definition), _vault(record)
+    definition = decode_definition(record.definition)
+    vault = _vault(record)
     if (vault.headers, definition.header_names) == (headers, tuple(headers)):
         return record
     version = definition.headers_version + 1
@@ -147,7 +148,8 @@ class Keyring:
 
     def secrets(self, record: WebhookRecord) -> list[Secret]:
         """Return those of a webhook's secrets whose key this node has, the newest first."""
-        vault, found = _vault(record), []
+        vault = _vault(record)
+        found = []
         stored = [vault.keys[i : i + _KEY_BYTES] for i in range(0, len(vault.keys), _KEY_BYTES)]
         for info in decode_definition(record.definition).secrets:
             if info.salt in vault.supplied:
@@ -171,7 +173,8 @@ class Keyring:
 
         The secret is `given`, or else generated.
         """
-        salt, end_ms = _salt(token), now_ms + overlap_ms
+        salt = _salt(token)
+        end_ms = now_ms + overlap_ms
         keys = b"" if given or self._file_key else self._random_bytes(_KEY_BYTES)
         infos = [SecretInfo(salt, b"" if given else _fingerprint(self._derive(keys, salt)), now_ms)]
         supplied = {salt: given} if given else {}

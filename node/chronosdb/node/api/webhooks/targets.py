@@ -103,7 +103,8 @@ class Targets:
         sources = (view.webhooks, view.groups, view.topics, view.accounts)
         if any(now is not then for now, then in zip(sources, self._sources, strict=True)):
             keys = (key for key in view.webhooks if self.node_of(key[0]) == self._fanout.me)
-            before, kept = self._targets, self._unchanged()
+            before = self._targets
+            kept = self._unchanged()
             self._targets = {key: kept.get(key) or self._target(key) for key in keys}
             self._sources = sources
             self._view = view
@@ -116,7 +117,9 @@ class Targets:
         """Pass the webhooks that may be sent to `apply` whenever they change, until cancelled."""
         applied = None
         while True:
-            changed, targets, may_lead = self._metadata.changed, self.local(), self._may_lead()
+            changed = self._metadata.changed
+            targets = self.local()
+            may_lead = self._may_lead()
             if applied != (targets, may_lead):
                 applied = targets, may_lead
                 apply({key: one for key, one in targets.items() if may_lead and not one.obstacle})
@@ -127,7 +130,8 @@ class Targets:
 
     def statuses(self, only: Key | None = None) -> dict[Key, m.WebhookStatus]:
         """Return the status of each webhook that is assigned to this node, or `only` of one."""
-        found, targets = {}, self.local()
+        found = {}
+        targets = self.local()
         for key in targets if only is None else targets.keys() & {only}:
             target = targets[key]
             status = self.sender_status(key) or m.WebhookStatus("unknown", "its sender is starting")
@@ -143,9 +147,11 @@ class Targets:
         """Report this node's webhooks that make no progress, unless a person has paused them."""
         found = []
         for (topic, group), status in self.statuses().items():
-            kind, text = ProblemKind.WEBHOOK_STOPPED, f"is {status.state}: {status.detail}"
+            kind = ProblemKind.WEBHOOK_STOPPED
+            text = f"is {status.state}: {status.detail}"
             if status.state == "down":
-                kind, text = ProblemKind.WEBHOOK_DOWN, f"{text}; its events wait for the endpoint"
+                kind = ProblemKind.WEBHOOK_DOWN
+                text = f"{text}; its events wait for the endpoint"
             elif status.state == "failing":
                 kind = ProblemKind.WEBHOOK_FAILING
                 text += (
@@ -160,10 +166,12 @@ class Targets:
 
     def _unchanged(self) -> dict[Key, Target]:
         """Return the targets that need not be derived again, which would decrypt their secrets."""
-        view, then = self._metadata.view, self._view
+        view = self._metadata.view
+        then = self._view
         if then is None or not self._targets or then.accounts is not view.accounts:
             return {}
-        old, new = then.webhooks, view.webhooks
+        old = then.webhooks
+        new = view.webhooks
         kept = {key: one for key, one in self._targets.items() if old[key] is new.get(key)}
         for key, _, _ in view.groups.changed_items(then.groups):
             kept.pop(key, None)
@@ -204,10 +212,8 @@ class Targets:
         if self._accounts is None or owner in {"", ADMIN_USER.name}:
             return ""
         directory = self._accounts.directory
-        user, need = (
-            directory.users.get(owner),
-            Permission(Action.CONSUME, Resource(Kind.GROUP, *key)),
-        )
+        user = directory.users.get(owner)
+        need = Permission(Action.CONSUME, Resource(Kind.GROUP, *key))
         if user is not None and directory.allowing(user, need):
             return ""
         return (

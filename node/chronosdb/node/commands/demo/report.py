@@ -51,7 +51,8 @@ class Report:
     @property
     def verdict(self) -> str:
         """The result in one line."""
-        total, broken = len(self.promises), sum(not one.kept for one in self.promises)
+        total = len(self.promises)
+        broken = sum(not one.kept for one in self.promises)
         held = f"{broken} of {total} guarantees BROKE" if broken else f"All {total} guarantees held"
         counts = "{published:,} events, {lost:,} lost, {early:,} early".format_map(self.figures)
         return f"{held} through kill -9: {counts}."
@@ -98,7 +99,8 @@ def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
 
 
 def _in_log(ledger: Ledger, evidence: Evidence, message_id: str) -> bool:
-    stored, expected = evidence.stored.get(message_id), ledger.expected[message_id]
+    stored = evidence.stored.get(message_id)
+    expected = ledger.expected[message_id]
     return stored is not None and same(expected, stored.payload, stored.due_ms)
 
 

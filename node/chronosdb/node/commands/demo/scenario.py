@@ -133,7 +133,8 @@ class Scenario:
 
     async def _settle(self, event: Delivery) -> None:
         """Ack an event, unless it is meant to fail its first attempt."""
-        message_id, twist = event.message_id, self._twists.get(event.message_id)
+        message_id = event.message_id
+        twist = self._twists.get(event.message_id)
         if twist and twist.kind == "fail" and message_id not in self.ledger.failed:
             self.ledger.failed.add(message_id)
             self._screen.twisted(twist)
@@ -150,7 +151,9 @@ class Scenario:
 
     async def _kill_and_restart(self, db: Client, events: Sequence[Event]) -> None:
         """Kill the node, restart it on the same directory and republish all events."""
-        screen, node, ledger = self._screen, self._node, self.ledger
+        screen = self._screen
+        node = self._node
+        ledger = self.ledger
         screen.say(f"kill -9 {node.pid}", alarm=True)
         ledger.killed_ms = self._now_ms()
         await node.kill()

@@ -160,7 +160,8 @@ class LiveScreen(Screen):
         self._ledger = Ledger()
         self._start_ms: int | None = None
         self._elapsed_ms = 0
-        self._deliveries, self._twists = _Sampler(_DELIVERY_EVERY_MS), _Sampler(_TWIST_EVERY_MS)
+        self._deliveries = _Sampler(_DELIVERY_EVERY_MS)
+        self._twists = _Sampler(_TWIST_EVERY_MS)
         self._publishing: Progress | None = None
         self._live = Live(console=console, get_renderable=self._draw, refresh_per_second=10)
 
@@ -213,7 +214,8 @@ class LiveScreen(Screen):
     @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
         assert self._start_ms is not None
-        self._ledger, self._elapsed_ms = ledger, now_ms - self._start_ms
+        self._ledger = ledger
+        self._elapsed_ms = now_ms - self._start_ms
 
     def _draw(self) -> Group:
         if self._publishing is not None:
@@ -239,7 +241,8 @@ class LiveScreen(Screen):
             " early",
         )
         if undisturbed := [receipt.late_ms for receipt in ledger.outside_the_gap()]:
-            p50, p99 = percentile(undisturbed, 50), percentile(undisturbed, 99)
+            p50 = percentile(undisturbed, 50)
+            p99 = percentile(undisturbed, 99)
             text.append(f"\nlate p50 {p50} p99 {p99} ms")
         if ledger.cancelled or ledger.moved or ledger.retried:
             text.append(

@@ -62,7 +62,8 @@ def _divided(entries: Sequence[Entry], pause_s: int | None) -> list[Sequence[Ent
 
 
 def _slots_used(entries: Sequence[Entry]) -> int:
-    first, whole = entries[0].recorded_ms, max(1, _duration_ms(entries))
+    first = entries[0].recorded_ms
+    whole = max(1, _duration_ms(entries))
     return len({(entry.recorded_ms - first) * (_SLOTS - 1) // whole for entry in entries})
 
 

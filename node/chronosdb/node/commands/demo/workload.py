@@ -22,8 +22,10 @@ def shop_entries(count: int) -> list[Entry]:
 
 def _entry(number: int, time: int) -> Entry:
     serial, kind = divmod(number, 3)
-    name, thing = _NAMES[number % len(_NAMES)], _GOODS[number % len(_GOODS)]
-    lot, cents = 1000 + serial, 499 + number * 700 % 19_000
+    name = _NAMES[number % len(_NAMES)]
+    thing = _GOODS[number % len(_GOODS)]
+    lot = 1000 + serial
+    cents = 499 + number * 700 % 19_000
     prefix, text, twist = (
         (
             "cart",

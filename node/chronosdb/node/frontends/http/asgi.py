@@ -33,7 +33,8 @@ async def run_draining(app: App, scope: Scope, receive: Receive, send: Send) -> 
     Closing a socket with unread input can lose the response. Hypercorn also waits forever to end
     a response while its queue of unread input is full.
     """
-    unread, complete = True, False
+    unread = True
+    complete = False
 
     async def tracked_receive() -> Message:
         nonlocal unread

@@ -77,7 +77,8 @@ class Guard:
         # the header, because a node does not know every address that leads to this port.
         if header(scope, b"user-agent") == WEBHOOK_AGENT:
             raise HttpError(403, "foreign_origin", "a webhook may not call the API of a node")
-        host, origin = header(scope, b"host").lower(), header(scope, b"origin").lower()
+        host = header(scope, b"host").lower()
+        origin = header(scope, b"origin").lower()
         if not self._is_own(host):
             raise HttpError(
                 421,

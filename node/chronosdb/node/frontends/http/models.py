@@ -158,7 +158,8 @@ class Affected(Output):
 
     def stop_at(self, cursor: str | None) -> None:
         """Record where the change has to continue, if it is unfinished."""
-        self.more, self.next = cursor is not None, cursor
+        self.more = cursor is not None
+        self.next = cursor
 
 
 def one_of(**fields: Any) -> Any:

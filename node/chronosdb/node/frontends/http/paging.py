@@ -97,12 +97,14 @@ class Listing(Generic[Place]):
                     return known
 
         events: list[T] = []
-        nbytes, proceed = 0, all(await each(places, fill))
+        nbytes = 0
+        proceed = all(await each(places, fill))
         while heap and proceed:
             _, partition, chunk = heapq.heappop(heap)
             row = chunk.rows.popleft()
             events.append(row.convert())
-            places[partition], nbytes = row.after, nbytes + row.nbytes
+            places[partition] = row.after
+            nbytes = nbytes + row.nbytes
             proceed = len(events) < limit and nbytes < _PAGE_BYTES
             if not advance(partition, chunk) and proceed:
                 proceed = call.has_time and await fill(partition)
@@ -118,7 +120,8 @@ class Listing(Generic[Place]):
         cursor: str,
     ) -> str | None:
         """Repeat `step` on each partition until it returns None. Return a cursor if time runs out."""
-        places, first = self._decode(cursor, partitions), True
+        places = self._decode(cursor, partitions)
+        first = True
 
         async def finish(partition: int) -> None:
             nonlocal first

@@ -48,7 +48,8 @@ class HttpError(Exception):
         headers: Mapping[str, str] | None = None,
     ) -> None:
         super().__init__(detail)
-        title, retryable = HTTPStatus(status).phrase, status in {408, 429, 503}
+        title = HTTPStatus(status).phrase
+        retryable = status in {408, 429, 503}
         self._problem = ProblemDetails(
             "about:blank", title, status, detail[:_DETAIL_CHARS], code, retryable, details or {}
         )

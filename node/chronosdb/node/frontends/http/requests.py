@@ -76,7 +76,8 @@ class Requests:
             session.forwards = True
             async with self._admitted(request) as body:
                 arguments = endpoint.arguments(*_url_parameters(request), body)
-                name, login_required = endpoint.handler.__name__, self._service.requires_login
+                name = endpoint.handler.__name__
+                login_required = self._service.requires_login
                 call = Call(name, session, self._env, login_required=login_required)
                 with trio.move_on_after(endpoint.timeout_s):
                     result = await _first_of(
@@ -126,7 +127,8 @@ class Requests:
                     if message["type"] == "http.disconnect":
                         raise ClientDisconnect
                     chunks.append(chunk := message.get("body", b""))
-                    more, size = message.get("more_body", False), size + len(chunk)
+                    more = message.get("more_body", False)
+                    size = size + len(chunk)
                     self._buffered_bytes += len(chunk)
                     _check_body(request, size)
                     if self._count > _REQUESTS_MAX or self._buffered_bytes > _BUFFERED_BYTES_MAX:

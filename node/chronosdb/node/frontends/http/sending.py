@@ -27,7 +27,8 @@ def within_budget(app: App, budget: Budget, timeout_s: float) -> App:
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         abandon = trio.CancelScope()
-        share, turn = Share(budget, abandon.cancel), ExitStack()
+        share = Share(budget, abandon.cancel)
+        turn = ExitStack()
 
         async def send_in_steps(message: Message) -> None:
             body = message.get("body", b"")

@@ -126,8 +126,10 @@ class _HypercornStream:
     """Presents a connection to Hypercorn as if it were one of trio's socket or SSL streams."""
 
     def __init__(self, stream: AcceptedStream, transport: TcpStream, *, encrypted: bool) -> None:
-        self.send_all, self.receive_some = stream.send_all, stream.receive_some
-        self.send_eof, self.aclose = stream.send_eof, stream.aclose
+        self.send_all = stream.send_all
+        self.receive_some = stream.receive_some
+        self.send_eof = stream.send_eof
+        self.aclose = stream.aclose
         self.socket = transport.raw_socket
         if encrypted:
             self.do_handshake = stream.handshake

@@ -22,11 +22,13 @@ _OUTPUT_FULL: Final = ("failed to write whole buffer", "output buffer")
 def _snappy(data: bytes, output: Any) -> int:
     if not data.startswith(_XERIAL):
         return cramjam.snappy.decompress_raw_into(data, output)
-    at, size = _XERIAL_HEADER_BYTES, 0
+    at = _XERIAL_HEADER_BYTES
+    size = 0
     for _ in range(MAX_ITEMS):
         if at >= len(data):
             return size
-        start, at = at + 4, at + 4 + int.from_bytes(data[at : at + 4])
+        start = at + 4
+        at = at + 4 + int.from_bytes(data[at : at + 4])
         size += cramjam.snappy.decompress_raw_into(data[start:at], output[size:])
     raise KafkaError(ErrorCode.invalid_record, "the batch has too many snappy blocks")
 

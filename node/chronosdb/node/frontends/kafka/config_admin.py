@@ -20,7 +20,8 @@ from chronosdb.node.frontends.kafka.topic_configs import (
 )
 from chronosdb.wire.errors import InvalidArgument
 
-_TOPIC_RESOURCE, _BROKER_RESOURCE = 2, 4
+_TOPIC_RESOURCE = 2
+_BROKER_RESOURCE = 4
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 _STATIC_BROKER_SOURCE: Final = 4
 #: The broker configs that are the defaults of topic configs.
@@ -71,7 +72,8 @@ async def _describe(call: Call, resource: Request) -> Response:
 
 
 async def _broker_configs(call: Call) -> dict[str, str]:
-    config, topics = call.config, await TopicConfigs.of(call)
+    config = call.config
+    topics = await TopicConfigs.of(call)
     routes = await call.session.describe_routes([])
     me = routes.nodes[routes.me]
     protocol = ("SASL_" if config.admin_token_file else "") + (
@@ -132,7 +134,8 @@ def _edited(resource: Request, policy: str) -> dict[str, str | None]:
     """Apply incremental operations. `policy` is the present value of the only list config."""
     configs: dict[str, str | None] = {}
     for config in resource.configs:
-        name, operation = config.name, config.config_operation
+        name = config.name
+        operation = config.config_operation
         if name in configs:
             raise InvalidArgument(f"the request changes {name} twice")
         if operation == _DELETE:
@@ -142,7 +145,8 @@ def _edited(resource: Request, policy: str) -> dict[str, str | None]:
         elif operation == _SET:
             configs[name] = config.value
         elif name == "cleanup.policy":
-            old, given = set(policy.split(",")), set(map(str.strip, config.value.split(",")))
+            old = set(policy.split(","))
+            given = set(map(str.strip, config.value.split(",")))
             configs[name] = ",".join(sorted(old | given if operation == _APPEND else old - given))
         else:
             raise invalid_config(f"{name} is not a list: set it instead")

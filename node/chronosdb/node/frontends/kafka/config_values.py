@@ -12,7 +12,11 @@ from chronosdb.wire.retention import CLEANUP, cleanup_number
 from chronosdb.wire.text import quoted
 
 #: Kafka's `ConfigType` codes.
-BOOLEAN_TYPE, STRING_TYPE, LONG_TYPE, DOUBLE_TYPE, LIST_TYPE = 1, 2, 5, 6, 7
+BOOLEAN_TYPE = 1
+STRING_TYPE = 2
+LONG_TYPE = 5
+DOUBLE_TYPE = 6
+LIST_TYPE = 7
 LONG_MAX: Final = str(2**63 - 1)
 _BILLION: Final = 10**9
 

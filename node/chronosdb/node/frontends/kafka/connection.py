@@ -64,7 +64,8 @@ class Connection:
         self._is_cut_off = service.is_cut_off
         self._slots: deque[_Slot] = deque()
         self._progress = Signal()
-        self._input, self._output = service.input, service.output
+        self._input = service.input
+        self._output = service.output
         self._intake = Intake(service.input, self._scope.cancel)
         self._outbox = Outbox(stream, service.output, self._scope.cancel, self._progress.set)
         #: The responses that wait for an earlier one.

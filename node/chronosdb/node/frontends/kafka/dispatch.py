@@ -42,7 +42,9 @@ class Dispatcher:
             await login.authenticate(frame)
             return b"" if login.failed else INT32.pack(0)
         reader = Reader(frame)
-        key, version, header = reader.unpack(INT16), reader.unpack(INT16), reader.take(4)
+        key = reader.unpack(INT16)
+        version = reader.unpack(INT16)
+        header = reader.take(4)
         client_id = reader.take(max(0, reader.unpack(INT16))).decode(errors="replace")
         call = Call(login, version, client_id, self._host, self._config, self._env, self._state)
         api = self._apis.get(key)
@@ -54,7 +56,8 @@ class Dispatcher:
         request, response = schemas
         if request.flexible:
             reader.skip_tagged_fields()
-        decoded, encode = request.read(reader), partial(_frame, key, header, response)
+        decoded = request.read(reader)
+        encode = partial(_frame, key, header, response)
         try:
             result = await api.handler(call, decoded)
         except ChronosError as error:
@@ -71,7 +74,8 @@ class Dispatcher:
         if key == _API_VERSIONS:  # The client reads this as version 0, and tries a listed version.
             listed = await self._apis[key].handler(call, None)
             assert not callable(listed)
-            body, version = body | listed, 0
+            body = body | listed
+            version = 0
         if key not in API_KEYS.values():  # Clients probe for vendor extensions.
             return INT32.pack(6) + header + INT16.pack(ErrorCode.unsupported_version)
         schemas = schemas_of(key, version)

@@ -28,7 +28,11 @@ _WAIT_MAX_S: Final = 60.0
 #: One response, while the node's output budget is tight.
 _TIGHT_BYTES: Final = 64 * 1024
 _TOPIC_IDS_SINCE: Final = 13
-_LATEST, _EARLIEST, _MAX_TIMESTAMP, _EARLIEST_LOCAL, _LATEST_TIERED = -1, -2, -3, -4, -5
+_LATEST = -1
+_EARLIEST = -2
+_MAX_TIMESTAMP = -3
+_EARLIEST_LOCAL = -4
+_LATEST_TIERED = -5
 
 
 @dataclass(slots=True)
@@ -147,7 +151,8 @@ class _Poll:
             try:
                 await self._read(cursor, await self._open(cursor))
             except ChronosError as error:
-                cursor.error, self._is_final = code_of(error), True
+                cursor.error = code_of(error)
+                self._is_final = True
             if number % 16 == 0:
                 await trio.lowlevel.checkpoint()
         is_late = trio.current_time() >= self._until_s
@@ -252,7 +257,8 @@ async def _each_partition(
     """Build a response with the result of `find`, or an error, for each requested partition."""
     topics = []
     for topic in request.topics:
-        name, results = getattr(topic, name_field), []
+        name = getattr(topic, name_field)
+        results = []
         for wanted in topic.partitions:
             index = getattr(wanted, index_field)
             try:

@@ -49,6 +49,7 @@ async def create_missing(call: Call, names: Iterable[str]) -> dict[str, ErrorCod
 
 
 def _may_create(call: Call, name: str) -> bool:
-    session, need = call.session, Permission(Action.ADMINISTER, Resource(Kind.TOPIC, name))
+    session = call.session
+    need = Permission(Action.ADMINISTER, Resource(Kind.TOPIC, name))
     is_ordinary = is_name(name) and name not in _INTERNAL
     return is_ordinary and session.policy.allows(session.principal, need)

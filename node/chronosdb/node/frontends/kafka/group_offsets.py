@@ -46,7 +46,8 @@ async def _commit(
     codes: dict[int, ErrorCode] = {}
     offsets: dict[int, Offset] = {}
     for one in topic.partitions:
-        index, metadata = one.partition_index, one.committed_metadata or ""
+        index = one.partition_index
+        metadata = one.committed_metadata or ""
         codes[index] = ErrorCode.unknown_topic_or_partition
         if len(metadata) > OFFSET_METADATA_CHARS_MAX:
             codes[index] = ErrorCode.offset_metadata_too_large
@@ -97,7 +98,9 @@ async def _fetch_topic(
 
     With `stable`, an offset that a transaction may still change is an error that clients retry.
     """
-    code, offsets, unstable = ErrorCode.none, {}, set[int]()
+    code = ErrorCode.none
+    offsets = {}
+    unstable = set[int]()
     valid = list(_INDEXES) if indexes is None else [i for i in indexes if i in _INDEXES]
     try:
         if is_name(topic):
@@ -133,7 +136,8 @@ async def offset_delete(call: Call, request: Request) -> Response:
 
 
 async def _delete(call: Call, group: str, topic: Request) -> Response:
-    code, indexes = ErrorCode.none, [one.partition_index for one in topic.partitions]
+    code = ErrorCode.none
+    indexes = [one.partition_index for one in topic.partitions]
     try:
         await call.session.delete_offsets(topic.name, group, indexes)
     except ChronosError as error:

@@ -60,7 +60,8 @@ async def describe_topic_partitions(call: Call, request: Request) -> Response:
     """Describe one page of the partitions of the named topics, or else of all, in name order."""
     names = sorted({one.name for one in request.topics})
     routes = await call.session.describe_routes(names or None)
-    by_name, cursor = {info.name: info for info in routes.topics}, request.cursor
+    by_name = {info.name: info for info in routes.topics}
+    cursor = request.cursor
     first_name, first_index = (cursor.topic_name, cursor.partition_index) if cursor else ("", 0)
     room = min(max(1, request.response_partition_limit), _PAGE_MAX)
     topics: list[Response] = []
@@ -68,7 +69,8 @@ async def describe_topic_partitions(call: Call, request: Request) -> Response:
         if name not in by_name:
             topics.append({"name": name, "error_code": await _why_missing(call, name)})
             continue
-        topic, start = _topic(routes, by_name[name]), max(0, first_index) * (name == first_name)
+        topic = _topic(routes, by_name[name])
+        start = max(0, first_index) * (name == first_name)
         if page := topic["partitions"][start : start + room]:
             topics.append(topic | {"partitions": page})
         if start + room < by_name[name].partitions:

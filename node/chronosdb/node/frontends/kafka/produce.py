@@ -97,7 +97,8 @@ class _Production:
 
     async def _submit(self, topic: str, data: bytes, result: Response) -> None:
         header, records = self._open(data)
-        env, index = self._call.env, result["index"]
+        env = self._call.env
+        index = result["index"]
         now_ms = env.clock.now_ms()
         # Ids that ascend with time spare the dedup index its disk lookups.
         decoder = RecordDecoder(
@@ -107,7 +108,8 @@ class _Production:
             await trio.lowlevel.checkpoint()
         events = decoder.events()
         self._room -= max(0, len(events) - len(records))
-        session, verbs = self._call.session, bytes(decoder.verbs)
+        session = self._call.session
+        verbs = bytes(decoder.verbs)
         sequenced = self._sequenced(topic, index, header)
         if not header.is_transactional:
             stored = await session.submit_produce(topic, index, events, verbs, sequenced)
@@ -141,7 +143,8 @@ class _Production:
         """
         if header.producer_id < 0:
             return None
-        unstored, sequence = self._call.state.first_unstored, header.base_sequence
+        unstored = self._call.state.first_unstored
+        sequence = header.base_sequence
         if len(unstored) >= _UNSTORED_MAX:
             del unstored[next(iter(unstored))]
         first = unstored.setdefault(_stream_of(topic, index, header), sequence)

@@ -95,7 +95,8 @@ def open_batch(data: bytes, limit: int) -> tuple[BatchHeader, bytes]:
     unnumbered = header.producer_id >= 0 > min(header.producer_epoch, header.base_sequence)
     if header.records < 1 or unnumbered:
         raise KafkaError(ErrorCode.invalid_record, "the batch has no records or no sequence number")
-    records, codec = data[PREFIX.size + HEADER.size :], header.attributes & _CODEC_BITS
+    records = data[PREFIX.size + HEADER.size :]
+    codec = header.attributes & _CODEC_BITS
     records = decompress(codec, records, limit) if codec else records
     if header.records * _RECORD_BYTES_MIN > len(records):
         raise KafkaError(ErrorCode.invalid_record, "the batch has fewer records than it declares")
@@ -252,15 +253,18 @@ def _split(
 
     Varints of their usual width are read inline: a call for each would double the cost.
     """
-    end, base = 0, header.base_timestamp
+    end = 0
+    base = header.base_timestamp
     for _ in range(header.records):
         low, high = data[end], data[end + 1]
         if low >= 0x80 > high:
-            length, at = low - 0x80 + high * 0x80, end + 2
+            length = low - 0x80 + high * 0x80
+            at = end + 2
         else:
             length, at = (low, end + 1) if low < 0x80 else read_uvarint(data, end)
         end = at + length // 2
-        delta, at = data[at + 1], at + 2
+        delta = data[at + 1]
+        at = at + 2
         if delta >= 0x80:
             delta, at = read_uvarint(data, at - 1)
         timestamp = base + ((delta >> 1) ^ -(delta & 1))
@@ -272,14 +276,16 @@ def _split(
             if data[at + 1] < 0x80
             else read_uvarint(data, at)[1]
         )
-        key_size, start = data[at], at + 1
+        key_size = data[at]
+        start = at + 1
         if key_size >= 0x80:
             key_size, start = read_uvarint(data, at)
         at = start + key_size // 2
         key = None if key_size == 1 else data[start:at]
         low, high = data[at], data[at + 1]
         if low >= 0x80 > high:
-            size, start = low - 0x80 + high * 0x80, at + 2
+            size = low - 0x80 + high * 0x80
+            start = at + 2
         else:
             size, start = (low, at + 1) if low < 0x80 else read_uvarint(data, at)
         at = start + size // 2

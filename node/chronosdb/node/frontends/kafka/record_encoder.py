@@ -137,7 +137,8 @@ class RecordEncoder:
         """Encode the records, pausing between steps."""
         columns = _Columns()
         for first, batch, rows in self._events.runs:
-            start, ends = rows.start, batch.body_ends
+            start = rows.start
+            ends = batch.body_ends
             while start < rows.stop:
                 wanted = max(1, min(self._room, _STEP_BYTES)) - columns.nbytes
                 if wanted <= 0 or len(columns.indices) >= _STEP_RECORDS:
@@ -172,13 +173,15 @@ class RecordEncoder:
             [b"\0", map(deltas.__getitem__, timestamps), map(_varint, columns.indices), *fields]
         )
         lengths = list(map(_varint, map(len, bodies)))
-        count, size = len(bodies), len(b"".join(lengths)) + sum(map(len, bodies))
+        count = len(bodies)
+        size = len(b"".join(lengths)) + sum(map(len, bodies))
         if size > self._room:
             ends = accumulate(map(add, map(len, lengths), map(len, bodies)))
             count = max(bisect_right(list(ends), self._room), 0 if self._pieces else 1)
         self._room -= size
         pieces = [b""] * (2 * count)
-        pieces[0::2], pieces[1::2] = lengths[:count], bodies[:count]
+        pieces[0::2] = lengths[:count]
+        pieces[1::2] = bodies[:count]
         self._pieces += pieces
         self._timestamps += timestamps[:count]
         if count < len(bodies):
@@ -187,19 +190,23 @@ class RecordEncoder:
 
     def _fields(self, columns: _Columns) -> tuple[list[int], list[_Column]]:
         """Return the timestamps, and the encoded keys, values and headers."""
-        keys, values = columns.keys, columns.values
+        keys = columns.keys
+        values = columns.values
         metas: list[dict[str, Any]] = []
         headers: list[_Column]
         if (uniform := _convert_uniform(columns.metas)) is not None:
-            timestamps, headers = uniform[0], [uniform[1]]
+            timestamps = uniform[0]
+            headers = [uniform[1]]
         elif any(columns.metas):
             metas = _decode_metas(columns.metas)
-            timestamps, headers = self._take_timestamps(columns, metas), _header_columns(metas)
+            timestamps = self._take_timestamps(columns, metas)
+            headers = _header_columns(metas)
         else:
             due_ms = self._events.due_ms
             timestamps = [max(0, due_ms[i]) for i in columns.indices]
             headers = _header_lists({EVENT_ID: columns.ids()})
-        key_fields, value_fields = _with_lengths(keys, empty=_NULL), _with_lengths(values)
+        key_fields = _with_lengths(keys, empty=_NULL)
+        value_fields = _with_lengths(values)
         if not all(keys) and any(map(contains, metas, repeat(EMPTY_KEY))):
             pairs = zip(keys, metas, strict=True)
             key_fields = [[_field(k if k or EMPTY_KEY in meta else None) for k, meta in pairs]]
@@ -224,14 +231,18 @@ def _convert_uniform(metas: list[bytes]) -> tuple[list[int], list[bytes]] | None
 
     Return None unless all have the same header names, with values of the same types and lengths.
     """
-    first, count = metas[0], len(metas)
+    first = metas[0]
+    count = len(metas)
     if count < _UNIFORM_MIN or set(map(len, metas)) != {len(first)}:
         return None
     meta = decode_meta(first)
     meta.pop(TIMESTAMP, None)
     # The marker of a msgpack map with up to 15 entries.
-    stored, spans = bytes([0x81 + min(len(meta), 14)]), []
-    encoded, listed, listed_spans = _VARINT[len(meta) + bool(INTERPRETED & meta.keys())], b"", []
+    stored = bytes([0x81 + min(len(meta), 14)])
+    spans = []
+    encoded = _VARINT[len(meta) + bool(INTERPRETED & meta.keys())]
+    listed = b""
+    listed_spans = []
     for name, value in meta.items():
         if name in RESERVED or not isinstance(value, str | bytes):
             return None

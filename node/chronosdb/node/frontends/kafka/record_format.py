@@ -66,19 +66,22 @@ def read_headers(data: bytes) -> tuple[dict[str, Any], int]:
     """
     headers: dict[str, Any] = {}
     try:
-        count, at = data[0], 1
+        count = data[0]
+        at = 1
         if count >= 0x80:
             count, at = read_uvarint(data, 0)
         signs = remaining = count
         while remaining > 0:
             remaining -= 2
-            size, start = data[at], at + 1
+            size = data[at]
+            start = at + 1
             if size >= 0x80:
                 size, start = read_uvarint(data, at)
             signs |= size
             at = start + size // 2
             name = data[start:at].decode()
-            size, start = data[at], at + 1
+            size = data[at]
+            start = at + 1
             if size >= 0x80:
                 size, start = read_uvarint(data, at)
             at = start + size // 2

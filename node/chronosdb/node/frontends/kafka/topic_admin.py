@@ -30,7 +30,9 @@ async def create_topics(call: Call, request: Request) -> Response:
 
 
 async def _create(call: Call, topic: Request, *, dry_run: bool) -> Response:
-    session, name, partitions = call.session, topic_name(topic.name), _partition_count(call, topic)
+    session = call.session
+    name = topic_name(topic.name)
+    partitions = _partition_count(call, topic)
     configs = {config.name: config.value for config in topic.configs}
     settings = (await TopicConfigs.of(call)).new_settings(configs)
     if topic.replication_factor != _DEFAULT:

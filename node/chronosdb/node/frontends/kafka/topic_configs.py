@@ -77,7 +77,8 @@ _FIXED: Final = {"unclean.leader.election.enable": "false", "remote.storage.enab
 _LENIENT: Final = ("compression.type", "segment.bytes", "segment.ms", "segment.index.bytes")
 #: Compaction leaves the dedup window alone. This one covers a producer's retries.
 _COMPACTED_WINDOW_MS: Final = 10 * 60_000
-_TOPIC_SOURCE, _DEFAULT_SOURCE = 1, 5
+_TOPIC_SOURCE = 1
+_DEFAULT_SOURCE = 5
 _NO_EFFECT: Final = "Has no effect in ChronosDB."
 
 
@@ -107,7 +108,8 @@ class TopicConfigs:
         self, own: Mapping[str, int], configs: Mapping[str, str | None]
     ) -> tuple[dict[str, int], list[str]]:
         """Return the settings to set and to reset in a topic that has `own`. None resets a config."""
-        settings, reset = {}, []
+        settings = {}
+        reset = []
         for name, text in configs.items():
             if name in _CONFIGS and text is None:
                 reset.append(_CONFIGS[name].setting)

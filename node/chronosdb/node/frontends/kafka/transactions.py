@@ -48,7 +48,8 @@ async def init_producer_id(call: Call, request: Request) -> Response:
 
 async def add_partitions_to_txn(call: Call, request: Request) -> Response:
     """Open a transaction, if all the partitions exist and the user may publish to them."""
-    topics, transactional_id = request.v3_and_below_topics, request.v3_and_below_transactional_id
+    topics = request.v3_and_below_topics
+    transactional_id = request.v3_and_below_transactional_id
     names = sorted({topic.name for topic in topics})
     counts = {t.name: t.partitions for t in (await call.session.describe_routes(names)).topics}
     refused: dict[tuple[str, int], ErrorCode] = {}
@@ -123,6 +124,7 @@ def _code(
     """Translate an error, and log its reason, for which the responses have no field."""
     code = refusal_code(error, knows_fenced=knows_fenced) or transaction_code(error)
     if code is not ErrorCode.not_coordinator and call.state.may_log():
-        name, reason = quoted(transactional_id), printable(error.message)
+        name = quoted(transactional_id)
+        reason = printable(error.message)
         logger.info("refused a request of the Kafka transactional id %s: %s", name, reason)
     return code

@@ -95,7 +95,8 @@ class Connection:
         self._protocol = Session(Role.SERVER)
         self._turns = turns
         self._now_s = trio.lowlevel.current_clock().current_time
-        self._input, self._output = service.input, service.output
+        self._input = service.input
+        self._output = service.output
         self._scope = trio.CancelScope()
         self._intake = Intake(service.input, self._scope.cancel)
         self._outbox = Outbox(stream, service.output, self._scope.cancel, self._has_room)
@@ -278,7 +279,8 @@ class Connection:
         Well before that timeout, a client that normally sends pings is pinged and its deliveries
         pause.
         """
-        now_s, until_s = trio.current_time(), self._deadline_s()
+        now_s = trio.current_time()
+        until_s = self._deadline_s()
         if now_s < until_s - self._pause_s:
             return until_s - self._pause_s
         if now_s < until_s and self._requests.pinged:
@@ -293,7 +295,8 @@ class Connection:
         go to other members after about one ack timeout, as any client's do. If only the process is
         silent, just the events that it has not started are taken back.
         """
-        now_s, idle_s = trio.current_time(), self._options.idle_timeout_s
+        now_s = trio.current_time()
+        idle_s = self._options.idle_timeout_s
         since_s = self._deadline_s() - idle_s
         probe_s = min(max(ack_s / 2, _PROBE_MIN_S), _PAUSE_AFTER_S, idle_s / 2)
         if now_s < since_s + probe_s:

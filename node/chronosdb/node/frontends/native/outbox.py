@@ -88,7 +88,8 @@ class Outbox:
         self._nbytes += len(frame)
         if self._nbytes > _FREE_BYTES:
             self._share.resize(self._nbytes)
-        must_flush, self._is_holding = not self._is_holding, True
+        must_flush = not self._is_holding
+        self._is_holding = True
         return must_flush
 
     def flush(self) -> None:

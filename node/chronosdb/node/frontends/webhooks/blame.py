@@ -155,12 +155,14 @@ class Blame:
         self._answers += 1
         self._last_answered = source
         if (record := self._records.get(source)) is not None:
-            record.in_a_row, record.is_suspect = 0, False
+            record.in_a_row = 0
+            record.is_suspect = False
         if self._failing_since_s is not None:
             self._sources.clear()
             self._events.clear()
             self._all_sources.clear()
-            self._not_sent, self._failing_since_s = 0, None
+            self._not_sent = 0
+            self._failing_since_s = None
 
     def not_sent(self, now_s: float) -> None:
         """Record that no connection could be made."""
@@ -178,7 +180,9 @@ class Blame:
         record.is_suspect |= is_contradicted and record.in_a_row > 0
         if not record.in_a_row:
             record.since_s = now_s
-        record.answers, record.in_a_row, record.last_s = self._answers, record.in_a_row + 1, now_s
+        record.answers = self._answers
+        record.in_a_row = record.in_a_row + 1
+        record.last_s = now_s
         if not record.is_suspect and len(self._sources) < _DOWN_AFTER:
             self._sources.add(failure.source)
         if len(self._events) < _DOWN_AFTER:

@@ -54,7 +54,8 @@ class Connections:
         deadline_s = trio.current_time() + timeout_s
         is_forwarded = self.forwards(origin)
         if is_forwarded:
-            path, headers = f"{origin}{path}", [*headers, *self._dialer.proxy_headers]
+            path = f"{origin}{path}"
+            headers = [*headers, *self._dialer.proxy_headers]
         framing = (b"host", origin.authority.encode()), (b"content-length", b"%d" % len(body))
         request = h11.Request(method=method, target=path, headers=[*framing, *headers])
         response = await self._send(origin, request, body, deadline_s)
@@ -89,7 +90,8 @@ class Connections:
         """Return an idle connection on which nothing has arrived, and close those that cannot serve."""
         if origin != self._origin:
             stale, self._idle = self._idle, deque()
-            self._origin, self._distrust_until_s = origin, -1.0
+            self._origin = origin
+            self._distrust_until_s = -1.0
             for link in stale:
                 await link.aclose()
         await self.close_idle()

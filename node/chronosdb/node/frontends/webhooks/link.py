@@ -114,7 +114,8 @@ class Link:
             await trio.aclose_forcefully(self._stream)
 
     async def _ask(self, request: h11.Request, body: bytes) -> h11.Response:
-        self.received, http = 0, self._http
+        self.received = 0
+        http = self._http
         parts = http.send(request), http.send(h11.Data(body)), http.send(h11.EndOfMessage())
         await self._send(b"".join(parts))
         while not isinstance(event := await self._next_event(_HEAD_BYTES_MAX), h11.Response):

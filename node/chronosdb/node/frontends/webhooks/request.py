@@ -66,8 +66,10 @@ class Delivery(NamedTuple):
 
 def deliveries(frame: m.Deliver) -> Iterator[Delivery]:
     """Yield the events of a frame."""
-    batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
-    offsets, published = frame.offsets.cast("q"), frame.published.cast("q")
+    batch = EventBatch(frame.batch)
+    attempts = frame.attempts.cast("H")
+    offsets = frame.offsets.cast("q")
+    published = frame.published.cast("q")
     for i, position in enumerate(frame.positions.cast("q")):
         yield Delivery(
             frame.partition,
@@ -84,9 +86,11 @@ def deliveries(frame: m.Deliver) -> Iterator[Delivery]:
 
 def request_headers(target: Target, event: Delivery, now_ms: int) -> Headers:
     """Return the headers for one attempt. Users' text is encoded, so it cannot end a header."""
-    topic, group = target.topic, target.group
+    topic = target.topic
+    group = target.group
     secrets = (one.value for one in target.secrets if one.info.signs_at(now_ms))
-    name, timestamp = _webhook_id(topic, group, event), b"%d" % (now_ms // 1000)
+    name = _webhook_id(topic, group, event)
+    timestamp = b"%d" % (now_ms // 1000)
     signed = b".".join((name, timestamp, event.payload))
     signatures = (b"v1," + b64encode(hmac.digest(secret, signed, "sha256")) for secret in secrets)
     headers = {

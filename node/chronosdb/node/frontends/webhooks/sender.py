@@ -114,7 +114,8 @@ class WebhookSender:
         before, self.target = self.target, target
         is_resumed = before.paused and not target.paused
         if is_resumed or (before.origin, before.path) != (target.origin, target.path):
-            self._pace, self._failed_in_a_row = pace.Pace(target.concurrency), 0
+            self._pace = pace.Pace(target.concurrency)
+            self._failed_in_a_row = 0
         self._pace.set_limit(target.concurrency)
         self._changed.set()
 
@@ -150,7 +151,8 @@ class WebhookSender:
 
     async def run(self) -> None:
         """Deliver events until stopped."""
-        topic, group = self.target.topic, self.target.group
+        topic = self.target.topic
+        group = self.target.group
         try:
             async with trio.open_nursery() as settling:
                 self._leases = Leases(self._session, topic, group, settling, self._changed)
@@ -255,10 +257,12 @@ class WebhookSender:
 
     async def _call(self, event: Delivery) -> Settlement:
         # The result is about this endpoint, even if the URL has changed by then.
-        blame, now_s = self._pace.blame, trio.current_time()
+        blame = self._pace.blame
+        now_s = trio.current_time()
         if wait_s := blame.skip_s(event.source, now_s):
             return _put_off(wait_s, _KEY_WAITS)
-        target, its_pace = self.target, self._pace
+        target = self.target
+        its_pace = self._pace
         endpoint = Endpoint(self._connections, target, may_check=self._may_check)
         is_retry = event.lease.attempt > 1
         timeout_s = target.timeout_ms / 1000
@@ -312,7 +316,8 @@ class WebhookSender:
         status = response.status
         if 200 <= status < 300:
             self._answered(call, "delivered")
-            self._last_success_ms, self._failed_in_a_row = self._env.clock.now_ms(), 0
+            self._last_success_ms = self._env.clock.now_ms()
+            self._failed_in_a_row = 0
             if call.endpoint.has_refused_size:
                 self._note_omission(call.event)
             if response.unfinished:
@@ -344,14 +349,18 @@ class WebhookSender:
         self.calls[outcome] += 1
 
     def _not_sent(self, call: _Call, reason: str, wait_s: float) -> None:
-        was_down, now_s = call.pace.blame.is_down, trio.current_time()
+        was_down = call.pace.blame.is_down
+        now_s = trio.current_time()
         call.pace.blame.not_sent(now_s)
         call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=False)
         self._note_unavailable(call, reason, was_down=was_down)
 
     def _unavailable(self, call: _Call, reason: str, result: Result, wait_s: float) -> Settlement:
-        blame, event, now_s = call.pace.blame, call.event, trio.current_time()
-        was_down, attempt = blame.is_down, event.lease.attempt
+        blame = call.pace.blame
+        event = call.event
+        now_s = trio.current_time()
+        was_down = blame.is_down
+        attempt = event.lease.attempt
         asks_for_pause = status_of(result) == 429 or wait_s > 0
         failure = Failure(
             event.source,

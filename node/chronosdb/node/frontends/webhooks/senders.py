@@ -73,7 +73,8 @@ class Senders:
 
     def metrics(self) -> list[Metric]:
         """Return the metrics of the webhooks that this node sends."""
-        senders, labels = self._senders.items(), ["topic", "group"]
+        senders = self._senders.items()
+        labels = ["topic", "group"]
         calls = [((*key, why), n) for key, sender in senders for why, n in sender.calls.items()]
         in_flight = [(key, sender.in_flight) for key, sender in senders]
         text = "Finished webhook calls: delivered, rejected, or with the endpoint unavailable."

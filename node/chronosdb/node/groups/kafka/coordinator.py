@@ -77,7 +77,8 @@ class Coordinator:
             await self._created.wait()
             while self._groups:
                 await trio.sleep(_TICK_S)
-                now_s, nodes = trio.current_time(), self._nodes()
+                now_s = trio.current_time()
+                nodes = self._nodes()
                 for name, group in list(self._groups.items()):
                     if group.is_unused or _choose(name, nodes) != self._fanout.me:
                         self._groups.pop(name).close()

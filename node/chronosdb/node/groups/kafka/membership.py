@@ -130,7 +130,8 @@ class Membership:
             current = self._joined(member)
         self.topics += Counter(request.topics)
         self.topics -= Counter(member.request.topics)
-        member.request, member.heard_s = request, now_s
+        member.request = request
+        member.heard_s = now_s
         if current is not None:
             respond(current)
             return
@@ -159,7 +160,8 @@ class Membership:
                 each.assignment = assignments.get(each.id, Assignment())
                 if each.syncing is not None:
                     each.syncing(each.assignment)
-                    each.syncing, each.heard_s = None, now_s
+                    each.syncing = None
+                    each.heard_s = now_s
 
     def heartbeat(self, caller: Caller, now_s: float) -> None:
         """Extend a member's session. Raises GroupError if the member has to join again."""
@@ -298,7 +300,8 @@ class Membership:
         if self._members:
             self._rebalance(now_s)
         else:
-            self.state, self.protocol = State.EMPTY, ""
+            self.state = State.EMPTY
+            self.protocol = ""
 
     def _rebalance(self, now_s: float) -> None:
         if self.state is not State.PREPARING:
@@ -330,7 +333,9 @@ class Membership:
         self._begin_round(State.COMPLETING, now_s)
         for member_id, respond in waiting.items():
             member = self._members[member_id]
-            member.joining, member.is_new, member.heard_s = None, False, now_s
+            member.joining = None
+            member.is_new = False
+            member.heard_s = now_s
             respond(self._joined(member))
 
     def _most_preferred_protocol(self) -> str:

@@ -144,7 +144,8 @@ class OffsetStore:
         return {index: offset for reply in replies for index, offset in reply.offsets.items()}
 
     async def _serve_write(self, peer: str, message: f.WriteOffsets) -> f.OffsetsReply:
-        topic, group = message.topic, message.group
+        topic = message.topic
+        group = message.group
         led = await self._led(topic, message.offsets)
         if not self._fanout.standalone and any(group not in p.groups for p in led):
             # The cursor of a group that was just deleted would block retention unseen.

@@ -63,7 +63,8 @@ class DeadLetterQueue:
             self.nbytes += _size(self._head) - len(block)
         elif not self._head:
             self._head, self._tail = self._tail, []
-        taken, self._head = self._head[:limit], self._head[limit:]
+        taken = self._head[:limit]
+        self._head = self._head[limit:]
         self.nbytes -= _size(taken)
         return taken
 

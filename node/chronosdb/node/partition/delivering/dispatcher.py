@@ -241,7 +241,8 @@ class Dispatcher:
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
             group.reset_ms = self.fork.reset_ms(saved.since_ms)
-            group.grace_rules, group.led_ms = self.grace_rules, self._led_ms
+            group.grace_rules = self.grace_rules
+            group.led_ms = self._led_ms
             if group.is_recovered and saved.roster is not None:
                 group.grace.begin(saved.roster, self._recovered_end)
             self._groups[name] = group
@@ -272,7 +273,8 @@ class Dispatcher:
         group = self._groups.get(name)
         if group is None or self._stopping:
             return
-        group.settings, group.gate = settings, gate
+        group.settings = settings
+        group.gate = gate
         group.set_policy(group.policy)
         group.limit_keys(key_limits)
         group.review_slots()
@@ -316,7 +318,8 @@ class Dispatcher:
         saved = self._state.groups.get(name)
         if saved is None:
             return None
-        cursor, end = saved.cursor, self._committer.end_position
+        cursor = saved.cursor
+        end = self._committer.end_position
         since_ms = self._state.times.to_clock(saved.since_ms)
         group = self._groups.get(name)
         if group is None:
@@ -573,7 +576,8 @@ class Dispatcher:
     def _now_ms(self) -> int:
         """Read the clock. If it stepped back, shift leases and retries to keep their durations."""
         now_ms = self._clock_ms()
-        self._seen_ms, by_ms = now_ms, self._seen_ms - now_ms
+        by_ms = self._seen_ms - now_ms
+        self._seen_ms = now_ms
         if by_ms > _STEP_MS:
             for group in self._groups.values():
                 group.log_retries(group.queue.set_back(by_ms, now_ms), ignore)

@@ -57,8 +57,10 @@ class Gate:
 
     def configure(self, limits: Limits, *, paused: bool) -> None:
         """Apply changed controls. The caller then gives the dispatchers a turn."""
-        self.limits, self.paused = limits, paused
-        self._until_s, self._is_short = -math.inf, False
+        self.limits = limits
+        self.paused = paused
+        self._until_s = -math.inf
+        self._is_short = False
         self._waiting.clear()
         self.changed.set()
 
@@ -107,13 +109,16 @@ class Gate:
         """Give up the share, and return the demand for the next one."""
         wanted = sum(count for count, _ in self._waiting.values())
         unused = self._tokens if self._tokens < UNLIMITED // 2 else 0
-        self._tokens, self._until_s = 0, -math.inf
+        self._tokens = 0
+        self._until_s = -math.inf
         self.changed.raised = False
         return Demand(self._leased(), wanted, unused)
 
     def accept(self, demand: Demand, share: Share, until_s: float) -> None:
         """Use the share that was granted for `demand`, until a time of trio's clock."""
-        self._slots, self._tokens, self._until_s = share.slots, share.tokens, until_s
+        self._slots = share.slots
+        self._tokens = share.tokens
+        self._until_s = until_s
         self._spare = share.spare
         self._is_short = demand.wanted > 0 and (
             min(share.tokens, share.slots - demand.leased) < demand.wanted

@@ -122,7 +122,8 @@ class Group:
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set the topic's retry policy."""
-        self.policy, self.queue.policy = policy, policy.overridden(self.settings)
+        self.policy = policy
+        self.queue.policy = policy.overridden(self.settings)
 
     @property
     def key_limits(self) -> KeyLimits:

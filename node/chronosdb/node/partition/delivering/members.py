@@ -107,7 +107,9 @@ class Reclaimer:
         elif self.due_ms is None or self.due_ms > now_ms + _RECLAIM_AFTER_MS:  # A clock step.
             self.due_ms = now_ms + _RECLAIM_AFTER_MS
         elif self.due_ms <= now_ms:
-            holders, self._holders, self.due_ms = self._holders, {}, None
+            holders = self._holders
+            self._holders = {}
+            self.due_ms = None
             # A member that reported being idle may have had a delivery in transit.
             return [member for member in holders.values() if idle != [member]]
         return []

@@ -70,7 +70,8 @@ class Sender:
         Return True if sending stopped early to give other groups a turn.
         """
         end = self._ready_end(group)
-        taken, step = 0, _STEP if group.pool.sole is None else _SOLE_STEP
+        taken = 0
+        step = _STEP if group.pool.sole is None else _SOLE_STEP
         # `has_work` comes first: until it has seen a due retry, that asks for one turn after another.
         while group.queue.has_work(end, now_ms) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
@@ -151,7 +152,8 @@ class Sender:
 
     def _skip_compacted(self, group: Group, end: int) -> int:
         """Settle the next positions that compaction has removed; return where deliveries must stop."""
-        kept, start = self._state.kept, max(group.gapless, group.queue.cursor.low)
+        kept = self._state.kept
+        start = max(group.gapless, group.queue.cursor.low)
         gaps, group.gapless = kept.gaps(start, _GAPS_PER_TURN)
         group.skip(gaps, SettleReason.PURGED)
         group.host.wake()
@@ -172,7 +174,8 @@ class Sender:
             group.queue.return_turns(positions[i] for i in indices if i < len(positions))
         self._skip(group, positions, filtered)
         if group.passed >= _SWEEP_AFTER and positions:
-            group.passed, group.is_sweeping = 0, True
+            group.passed = 0
+            group.is_sweeping = True
             start = positions[-1] + 1
             self._spawn(partial(self._sweep, group, start, min(end, start + _SWEEP_EVENTS)))
 

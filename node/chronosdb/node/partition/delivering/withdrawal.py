@@ -122,9 +122,11 @@ class Withdrawals:
         Raises:
             Overloaded: a consumer may hold one of the events under a lease that was lost.
         """
-        edges, outcomes = positions.edges().tolist(), self._state.outcomes
+        edges = positions.edges().tolist()
+        outcomes = self._state.outcomes
         marks = outcomes.marks(edges[0], edges[-1])
-        plan, own = Plan(RunSet() if exempt else positions.copy()), by_group(marks)
+        plan = Plan(RunSet() if exempt else positions.copy())
+        own = by_group(marks)
         for name in sorted(self._state.groups.keys() - exempt):
             fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
             self._check_leases(name, fresh, ack_timeout_ms(name))
@@ -139,9 +141,11 @@ class Withdrawals:
 
     def stop_retries(self, plan: Plan, name: str, positions: RunSet, ack_timeout_ms: int) -> None:
         """Add to a plan the retries that wait in a group. Raises Overloaded, as `plan` does."""
-        queue, now_ms = self._dispatcher.queue(name), self._clock.now_ms()
+        queue = self._dispatcher.queue(name)
+        now_ms = self._clock.now_ms()
         following = queue.next_retries if queue else self._state.groups[name].retries.following
-        waiting, due = RunSet(), RunSet()
+        waiting = RunSet()
+        due = RunSet()
         for start, stop in positions:
             for position, _, due_ms, _ in following(start, stop - start).tolist():
                 if position < stop:
@@ -171,7 +175,8 @@ class Withdrawals:
 
     async def write(self, plan: Plan) -> None:
         """Carry out a plan that was made since the last `await`, and wait until that is durable."""
-        done, groups = Future[ChronosError | None](), self._state.groups
+        done = Future[ChronosError | None]()
+        groups = self._state.groups
         opened = [
             (self._dispatcher.group(name), runs)
             for (name, _), runs in plan.by_group.items()
@@ -179,7 +184,8 @@ class Withdrawals:
         ]
 
         def written(error: ChronosError | None) -> None:
-            self._writing, self._dispatcher.withdrawing = None, RunSet()
+            self._writing = None
+            self._dispatcher.withdrawing = RunSet()
             for group, runs in opened if error is None else ():
                 for run in runs:
                     group.queue.commit(*run)
@@ -188,7 +194,8 @@ class Withdrawals:
 
         parts = [(name, groups[name], why, runs) for (name, why), runs in plan.by_group.items()]
         self._committer.submit(proposals.withdraw(plan.everywhere, parts, written))
-        self._writing, self._dispatcher.withdrawing = (plan, done), plan.everywhere
+        self._writing = (plan, done)
+        self._dispatcher.withdrawing = plan.everywhere
         for group, runs in opened:
             for start, stop in runs:
                 group.queue.ack(start, stop, stop)

@@ -97,11 +97,15 @@ class Remover:
             self._log.release_files()
 
     async def _pass(self, building: trio.Lock) -> None:
-        state, erasures, log = self._state, self._state.erasures, self._log
+        state = self._state
+        erasures = self._state.erasures
+        log = self._log
         if not log.has_space():
             raise DiskFull("the disk is full: free some space")
-        redone, goal_lsn = erasures.redone, erasures.end_lsn
-        effects, applied_lsn = Effects.of(state), state.applied_lsn
+        redone = erasures.redone
+        goal_lsn = erasures.end_lsn
+        effects = Effects.of(state)
+        applied_lsn = state.applied_lsn
         await self._save()
         # The checkpoint may include later erasures, whose events lie beyond `applied_lsn`.
         jobs = takewhile(lambda job: job.end_lsn <= goal_lsn, erasures.saved_jobs())
@@ -125,7 +129,8 @@ class Remover:
     ) -> None:
         if (first := await self._run_steps(steps)) is None:
             return
-        log, index = self._log, self._state.index
+        log = self._log
+        index = self._state.index
         async with building:
             async with self._lock:
                 copy = await self._run(log.copy_segment, segment.start.lsn)
@@ -142,12 +147,15 @@ class Remover:
 
     def _blank_tails(self, digests: Mapping[bytes, int]) -> Iterator[None]:
         """Blank the copies of records that this replica has truncated. Does blocking I/O."""
-        disk, directory = self._log.disk, self._log.directory
-        prefix, parent = layout.base_name(directory) + TAIL, layout.parent(directory)
+        disk = self._log.disk
+        directory = self._log.directory
+        prefix = layout.base_name(directory) + TAIL
+        parent = layout.parent(directory)
         for name in disk.listdir(parent) if digests else ():
             if not name.startswith(prefix):
                 continue
-            path, log = layout.join(parent, name), self._log
+            path = layout.join(parent, name)
+            log = self._log
             with closing(Log.open(disk, path, log.options, log_id=log.log_id)) as tail:
                 for segment in tail.segments():
                     steps = tail_changes(tail, segment, self._topic, digests, tail.start_lsn)

@@ -153,7 +153,8 @@ class Builder:
         copied = self._to_copy(rows, slots)
         carried = PendingSet()
         carried.add_many(offsets[offsets < first_offset])
-        carried_raw, moves = carried.to_bytes(), joined(self._moves)
+        carried_raw = carried.to_bytes()
+        moves = joined(self._moves)
         moves_raw = moves.due_ms.tobytes() + moves.offsets.tobytes()
         header = Header(
             start_lsn=self._plan.start_lsn,

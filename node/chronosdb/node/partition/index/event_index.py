@@ -86,11 +86,13 @@ class EventIndex:
                         reached = stop
                         continue
             self.delete([path])
-        self.files, self.events_lsn = tuple(files), committed_lsn
+        self.files = tuple(files)
+        self.events_lsn = committed_lsn
 
     def usable(self) -> list[IndexFile]:
         """Return index files that are not known to be bad and whose log segment still exists."""
-        start_lsn, rejected = self.log.start_lsn, self._rejected
+        start_lsn = self.log.start_lsn
+        rejected = self._rejected
         return [f for f in self.files if f.header.start_lsn >= start_lsn and f not in rejected]
 
     def file_with(self, offset: int) -> IndexFile | None:
@@ -183,7 +185,8 @@ class EventIndex:
         headers = [file.header for file in self.files]
         i = 0
         for segment in self.log.segments():
-            at, first = segment.start.lsn, i
+            at = segment.start.lsn
+            first = i
             while i < len(headers) and headers[i].start_lsn < segment.end.lsn:
                 if at < headers[i].start_lsn:
                     yield self._plan([], at, headers[i].start_lsn)
@@ -199,7 +202,8 @@ class EventIndex:
 
         Small index files just before that range are merged in, to limit the number of files.
         """
-        start_lsn, events = new_lsn, 0
+        start_lsn = new_lsn
+        events = 0
         for header in reversed(before):
             events += header.events
             is_small = header.stop_lsn - header.start_lsn <= 2 * (stop_lsn - start_lsn)

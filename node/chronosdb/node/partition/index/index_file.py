@@ -146,7 +146,8 @@ class IndexFile:
                 )
             #: The offsets of the events that came from CARRY records.
             self.carried = PendingSet.from_bytes(_exactly(file, header.carried_bytes, HEADER_BYTES))
-        self._ranks_at, self._entries_at = header.ranks_at, header.entries_at
+        self._ranks_at = header.ranks_at
+        self._entries_at = header.entries_at
         #: A hint: the number of the entry after the last gapless read, or 0.
         self._next_rank = 0
 

@@ -126,7 +126,8 @@ class Indexer:
 
     async def _catch_up(self, *, tail: bool) -> None:
         index = self._index
-        now_s, goal_lsn = trio.current_time(), index.events_lsn
+        now_s = trio.current_time()
+        goal_lsn = index.events_lsn
         self._retry_s = {lsn: at_s for lsn, at_s in self._retry_s.items() if at_s > now_s}
         while True:
             await self._delete(index, index.remove_unusable())

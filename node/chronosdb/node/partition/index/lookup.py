@@ -146,7 +146,9 @@ def _page_slices(slices: Iterator[Slice]) -> Iterator[list[Slice]]:
         is_new = not group or piece.stored is not group[-1].stored
         if group and (events + count > _PAGE_EVENTS or (is_new and pinned >= _PINNED_BYTES)):
             yield group
-            group, events, pinned = [], 0, 0
+            group = []
+            events = 0
+            pinned = 0
         group.append(piece)
         events += count
         if is_new:

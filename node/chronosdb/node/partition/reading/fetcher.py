@@ -68,7 +68,8 @@ class Fetcher:
     def reader(self, *, skip_lost: bool = False) -> EventReader:
         """Return a new blocking reader of the log's records."""
         state = self._state
-        log, carried = state.index.log, state.carried
+        log = state.index.log
+        carried = state.carried
         return EventReader(log, carried, self.cached, skip_lost=skip_lost, kept=state.kept)
 
     async def in_thread(self, read: Callable[[], T]) -> T:

@@ -109,7 +109,8 @@ class GroupReader:
 
     def _read_ahead(self, end: int) -> None:
         """Start reading more of the group's backlog from disk if the buffer is running low."""
-        pages, fetcher = self._backlog.pages, self._fetcher
+        pages = self._backlog.pages
+        fetcher = self._fetcher
         start = int(pages[-1].keys[-1]) + 1 if pages else self._position
         if self._reading or self._failure or end - start < _WINDOW_MIN:
             return
@@ -124,7 +125,8 @@ class GroupReader:
         self._spawn(lambda: self._read(buffer, grants))
 
     async def _read(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
-        fetcher, positions = self._fetcher, positions_of(grants)
+        fetcher = self._fetcher
+        positions = positions_of(grants)
         runs = [(grant.start, grant.stop) for grant in grants]
         try:
             with fetcher.resources.reserve(len(positions) * fetcher.event_bytes) as nbytes:

@@ -39,7 +39,8 @@ async def find_key(
     first_offset: int,
 ) -> Due | None:
     """Search the key index; see `Fetcher.with_key`."""
-    keys, goal_lsn = state.keys, state.keys.keyed_lsn
+    keys = state.keys
+    goal_lsn = state.keys.keyed_lsn
     if keys.backlog_bytes > _BACKLOG_BYTES_MAX:
         state.index.missed = True
         state.index.on_change()
@@ -90,7 +91,8 @@ class KeyIndexer:
         return False
 
     async def _store_run(self) -> None:
-        keys, run = self._keys, self._threads.run
+        keys = self._keys
+        run = self._threads.run
         stop_lsn = min(keys.keyed_lsn, max(keys.read_lsn, self._index.log.start_lsn) + _RUN_BYTES)
         while keys.read_lsn < stop_lsn and keys.unsaved < _RUN_ENTRIES:
             is_urgent = keys.backlog_bytes > _RUN_BYTES

@@ -90,7 +90,8 @@ class Prefetcher:
 
     def slices(self, due: Due) -> list[Slice]:
         """Return the requested events, stopping at the first that is not prefetched or cached."""
-        cached, offsets = self._fetcher.cached, due.offsets.tolist()
+        cached = self._fetcher.cached
+        offsets = due.offsets.tolist()
         if not self._buffer.pages:
             return cached.slices(offsets)
         first = (due.due_ms[0], offsets[0])
@@ -110,7 +111,8 @@ class Prefetcher:
         return found
 
     def _check(self) -> None:
-        now_ms, cached = self._clock.now_ms(), self._fetcher.cached
+        now_ms = self._clock.now_ms()
+        cached = self._fetcher.cached
         self._is_notified = False
         self._drop_outdated(now_ms)
         next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None

@@ -35,7 +35,8 @@ _COUNT_BYTES: Final = 4
 #: Bytes per event besides its id and body: due time, pending flag and batch row.
 _EVENT_BYTES: Final = 29
 _RUN_BYTES: Final = 20
-_PENDING, _CANCELLED = 1, 2
+_PENDING = 1
+_CANCELLED = 2
 
 Bools = NDArray[np.bool_]
 
@@ -60,13 +61,16 @@ class Run(NamedTuple):
     @property
     def nbytes(self) -> int:
         """The encoded size of this range of events, in bytes."""
-        ids, bodies = self.batch.id_ends, self.batch.body_ends
+        ids = self.batch.id_ends
+        bodies = self.batch.body_ends
         variable = ids[self.stop] - ids[self.first] + bodies[self.stop] - bodies[self.first]
         return _RUN_BYTES + _EVENT_BYTES * self.size + variable
 
     def fitting(self, events: int, nbytes: int) -> int:
         """Count how many of this range's first events fit within an event and a byte limit."""
-        ids, bodies, first = self.batch.id_ends, self.batch.body_ends, self.first
+        ids = self.batch.id_ends
+        bodies = self.batch.body_ends
+        first = self.first
 
         def size_up_to(i: int) -> int:
             return ids[i] + bodies[i] + _EVENT_BYTES * i
@@ -155,7 +159,8 @@ class Carry:
         self.cancelled: Bools = states == _CANCELLED
         self.batch = EventBatch(body[at + 9 * count :])
         #: The record's LSN range.
-        self.start, self.stop = record.lsn, record.next_lsn
+        self.start = record.lsn
+        self.stop = record.next_lsn
 
     @property
     def lasts(self) -> Int64s:
@@ -193,7 +198,8 @@ class Carry:
     def _run(self, i: int) -> Run:
         stop = int(self._ends[i])
         first = stop - int(self._counts[i])
-        start, published_ms = int(self.starts[i]), int(self._published_ms[i])
+        start = int(self.starts[i])
+        published_ms = int(self._published_ms[i])
         return Run(start, published_ms, self.batch, self.due_ms, first, stop)
 
 

@@ -102,12 +102,14 @@ class CarryIndex(View):
 
     def following(self, start: int, stop: int, count: int) -> Int64s:
         """Return the first `count` carried offsets in `[start, stop)`."""
-        start_lsn, found = self._log.start_lsn, PendingSet()
+        start_lsn = self._log.start_lsn
+        found = PendingSet()
         for spans in (*self._fresh, *self._writing):
             if spans.lsn >= start_lsn and spans.lasts[-1] >= start:
                 for first, last in zip(spans.starts, spans.lasts, strict=True):
                     found.add_range(first, last + 1)
-        rows, limit = 0, stop + EVENTS_MAX
+        rows = 0
+        limit = stop + EVENTS_MAX
         for key, value in self._store.scan(_KEY.pack(start, 0), _KEY.pack(limit, 0)):
             last, lsn = _KEY.unpack(key)
             if last >= limit:

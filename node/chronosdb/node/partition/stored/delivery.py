@@ -112,7 +112,8 @@ def _deliveries(
     times_ms: tuple[int, int, int],
     expiry: ExpiryFilter,
 ) -> Iterator[Delivery]:
-    (subscription, partition), (sent_ms, lease_ms, since_ms) = head, times_ms
+    (subscription, partition) = head
+    (sent_ms, lease_ms, since_ms) = times_ms
     positions = positions_of(grants)
     due_ms, offsets = loaded.due
     attempts = np.repeat(
@@ -146,7 +147,8 @@ def _deliveries(
 
 def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
     """Return the array indices that `pieces` cover, as a `slice` if they are contiguous."""
-    first, (last, piece) = pieces[0][0], pieces[-1]
+    first = pieces[0][0]
+    (last, piece) = pieces[-1]
     stop = last + piece.stop - piece.start
     if stop - first == count:
         return slice(first, stop)
@@ -163,7 +165,8 @@ def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
             nbytes += size
             if nbytes >= FRAME_BYTES:
                 yield frame
-                frame, nbytes = [], 0
+                frame = []
+                nbytes = 0
     if frame:
         yield frame
 

@@ -34,7 +34,8 @@ def rows_among(members: PendingSet, offsets: Int64s) -> list[int]:
 
 def hide_in_pages(erased: PendingSet, offsets: Int64s, pages: Iterable[Page]) -> list[Page]:
     """Return pages of the events at `offsets`, without the contents of the erased ones."""
-    shown, at = [], 0
+    shown = []
+    at = 0
     for page in pages:
         rows = rows_among(erased, offsets[at : at + page.batch.count])
         shown.append(Page(_emptied(page.batch, set(rows)), page.published_ms) if rows else page)
@@ -44,7 +45,8 @@ def hide_in_pages(erased: PendingSet, offsets: Int64s, pages: Iterable[Page]) ->
 
 def hide_in_slices(erased: PendingSet, offsets: Int64s, slices: Iterable[Slice]) -> list[Slice]:
     """Do the same for ranges of events."""
-    shown, at = [], 0
+    shown = []
+    at = 0
     for piece in slices:
         own = offsets[at : at + piece.stop - piece.start]
         if rows_among(erased, own):

@@ -59,7 +59,8 @@ def _bisect(log: Log, low: int, high: int, offset: int, due_ms: int) -> Firing |
         if (due.due_ms.item(0), due.offsets.item(0)) > (due_ms, offset):
             high = record.position
         else:  # Or it is later, and holds an event that was published overdue. The scan covers that.
-            low, step = record.end.position, 2 * step + record.positions
+            low = record.end.position
+            step = 2 * step + record.positions
     return None
 
 

@@ -51,8 +51,10 @@ class KeptIndex(View):
 
     def clear(self) -> None:
         #: The last complete compaction, and the one whose records are arriving.
-        self.last, self._next = Compaction(), Compaction()
-        self.positions, self._next_positions = PendingSet(), PendingSet()
+        self.last = Compaction()
+        self._next = Compaction()
+        self.positions = PendingSet()
+        self._next_positions = PendingSet()
         self.end = _end_of(self.last)
         self._is_changed = False
 
@@ -73,14 +75,18 @@ class KeptIndex(View):
 
     def apply(self, record: Record) -> None:
         """Apply a KEEP record."""
-        keep, self._is_changed = read_keep(record), True
+        keep = read_keep(record)
+        self._is_changed = True
         if keep.start == 0:
-            self._next, self._next_positions = Compaction(), PendingSet()
+            self._next = Compaction()
+            self._next_positions = PendingSet()
         elif keep.start != _end_of(self._next):
             return  # Retention has deleted this compaction's first records.
-        rows, before = keep.rows, self._next
+        rows = keep.rows
+        before = self._next
         self._next_positions.add_many(rows.positions)
-        first, fired_ms = before.first, 0
+        first = before.first
+        fired_ms = 0
         if len(rows.positions):
             first = first or (rows.positions.item(0), rows.fired_ms.item(0))
             fired_ms = rows.fired_ms.item(-1)
@@ -89,8 +95,10 @@ class KeptIndex(View):
         self._next = Compaction(parts, first, *details)
         if keep.stop >= keep.end:
             self.last = Compaction() if keep.end == ENDED else self._next
-            self.positions, self.end = self._next_positions, _end_of(self.last)
-            self._next, self._next_positions = Compaction(), PendingSet()
+            self.positions = self._next_positions
+            self.end = _end_of(self.last)
+            self._next = Compaction()
+            self._next_positions = PendingSet()
 
     def read(self, position: int) -> tuple[Rows, int] | None:
         """Read the record that covers a position; return its rows and `stop`. Does blocking I/O."""
@@ -111,7 +119,8 @@ class KeptIndex(View):
 
     def positions_of(self, offsets: Int64s) -> list[int]:
         """Return the positions of the kept events among `offsets`. Does blocking I/O."""
-        found, position = list[int](), 0
+        found = list[int]()
+        position = 0
         while (part := self.read(position)) is not None:
             rows, position = part
             found += rows.positions[np.isin(rows.offsets, offsets)].tolist()

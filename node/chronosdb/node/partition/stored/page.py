@@ -51,7 +51,8 @@ class Page(NamedTuple):
 
 def size_of(batch: EventBatch, start: int, stop: int) -> int:
     """Return the encoded size in bytes of a batch's events `start` … `stop` - 1."""
-    ids, bodies = batch.id_ends, batch.body_ends
+    ids = batch.id_ends
+    bodies = batch.body_ends
     return ROW_BYTES * (stop - start) + ids[stop] - ids[start] + bodies[stop] - bodies[start]
 
 
@@ -68,7 +69,8 @@ def fitting(batch: EventBatch, start: int, stop: int, nbytes: int) -> int:
 
 def streaks(numbers: list[int]) -> list[tuple[int, int]]:
     """Split a non-empty list into index ranges in which each number is the previous one plus 1."""
-    first, count = numbers[0], len(numbers)
+    first = numbers[0]
+    count = len(numbers)
     if numbers[-1] - first == count - 1 and numbers == list(range(first, first + count)):
         return [(0, count)]
     breaks = [i for i in range(1, count) if numbers[i] != numbers[i - 1] + 1]

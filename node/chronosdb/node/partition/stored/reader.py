@@ -173,7 +173,8 @@ class RecordCache:
         if (start := value.start) in entries:
             return
         if isinstance(value, Fired):
-            due_ms, offsets = value.due.due_ms, value.due.offsets
+            due_ms = value.due.due_ms
+            offsets = value.due.offsets
             stop = start + len(offsets)
             entry = _Entry(cache_key, start, stop, value.fired_ms, nbytes, offsets, due_ms)
         else:
@@ -407,7 +408,8 @@ class EventReader:
         if record is None:
             self._small = self._scan = None
             record = self._log.at_position(at) if kind == Kind.FIRE else self._log.at_offset(at)
-        value, nbytes = decode(record), len(record.body)
+        value = decode(record)
+        nbytes = len(record.body)
         self._small = record if nbytes < _SMALL_BYTES else None
         if self._small is None:
             while self._recent_bytes >= _RECENT_BYTES:
@@ -443,7 +445,9 @@ def _holds(record: Record, kind: Kind) -> bool:
 
 
 def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterator[Slice]:
-    stored, start, limit = None, 0, 0
+    stored = None
+    start = 0
+    limit = 0
     for first, after in streaks(offsets):
         offset = offsets[first]
         end = offset + after - first
@@ -451,7 +455,8 @@ def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterato
             if stored is None or not start <= offset < limit:
                 if (stored := find(offset)) is None:
                     return
-                start, limit = stored.start, stored.start + stored.batch.count
+                start = stored.start
+                limit = stored.start + stored.batch.count
             stop = min(end, limit)
             yield Slice(stored, offset - start, stop - start)
             offset = stop

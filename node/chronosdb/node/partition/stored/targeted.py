@@ -28,7 +28,9 @@ NOBODY: Final = "\0"
 
 def as_published(batch: EventBatch, i: int) -> tuple[str | None, Row]:
     """Return the group that event `i` targets, if any, and the event with its original id."""
-    group, message_id, meta = None, batch.message_id(i), batch.meta(i)
+    group = None
+    message_id = batch.message_id(i)
+    meta = batch.meta(i)
     if batch.flags[i] & ERASED == ERASED:
         return NOBODY, Row(message_id, batch.due[i], batch.key(i) or b"", b"", b"")
     if batch.flags[i] & TARGETED:
@@ -37,7 +39,8 @@ def as_published(batch: EventBatch, i: int) -> tuple[str | None, Row]:
             group = failure.group
             # Any publisher of the dead-letter topic may have written these headers.
             message_id = failure.message_id.encode()[:MAX_MESSAGE_ID_BYTES] or message_id
-    key, flags = batch.key(i) or b"", batch.flags[i] & ~TARGETED
+    key = batch.key(i) or b""
+    flags = batch.flags[i] & ~TARGETED
     return group, Row(
         message_id, batch.due[i], key, meta, batch.payload(i), flags, batch.expires(i)
     )
@@ -71,4 +74,5 @@ class GroupFilter(ExpiryFilter):
                 yield at, Slice(Page(EventBatch(encode_batch(rows)), published), 0, count)
             else:
                 self.skipped += range(at, at + count)
-            at, start = at + count, start + count
+            at = at + count
+            start = start + count

@@ -54,7 +54,10 @@ _OVERHEAD: Final = 49 + ROW_BYTES
 _ROW: Final = np.dtype(
     [
         *((name, "<i8") for name in Rows._fields),
-        *(("high", "<u8"), ("low", "<u8"), ("nbytes", "<u4"), ("is_tombstone", "?")),
+        ("high", "<u8"),
+        ("low", "<u8"),
+        ("nbytes", "<u4"),
+        ("is_tombstone", "?"),
     ]
 )
 _Table: TypeAlias = NDArray[Any]
@@ -120,11 +123,13 @@ class Survivors:
         check: Callable[[], None],
     ) -> Survivors:
         """Read the keys of all events that fired before `cut`. `check` may raise between steps."""
-        steps, reader = _fired(state.index.log, state.kept, cut), events.reader(skip_lost=True)
+        steps = _fired(state.index.log, state.kept, cut)
+        reader = events.reader(skip_lost=True)
         newest = _Newest()
         while (rows := await events.in_thread(partial(next, steps, None))) is not None:
             check()
-            at, span = 0, rows.positions[[0, -1]].tolist() if len(rows.positions) else [0, 0]
+            at = 0
+            span = rows.positions[[0, -1]].tolist() if len(rows.positions) else [0, 0]
             for start, stop in state.outcomes.withdrawn.overlaps(span[0], span[1] + 1):
                 is_left = (rows.positions < start) | (rows.positions >= stop)
                 rows = Rows(*(column[is_left] for column in rows))
@@ -145,7 +150,8 @@ class Survivors:
 
         Unless they may be `dated`, the next pass takes this one for the first to meet each tombstone.
         """
-        table, start = self._table, 0
+        table = self._table
+        start = 0
         since_ms = min((time_ms for _, time_ms in self._met), default=None)
         details = self._end, carried_bytes + ROW_BYTES * len(table), since_ms
         size = max(1, min(ROWS_MAX, record_bytes // 2 // ROW_BYTES))
@@ -164,7 +170,8 @@ def _fired(log: Log, kept: KeptIndex, cut: Point) -> Iterator[Rows]:
         rows, position = found
         yield rows
     parts: list[Rows] = []
-    pause_lsn, count = log.start_lsn + _STEP_BYTES, 0
+    pause_lsn = log.start_lsn + _STEP_BYTES
+    count = 0
     for record in log.scan(log.start_lsn, cut.lsn):
         if record.positions and record.position >= position:
             due = records.read_due(record)
@@ -173,7 +180,9 @@ def _fired(log: Log, kept: KeptIndex, cut: Point) -> Iterator[Rows]:
             count += due.size
         if count >= _STEP_EVENTS or record.next_lsn >= min(pause_lsn, cut.lsn):
             yield Rows(*np.concatenate([np.empty((4, 0), np.int64), *parts], axis=1))
-            parts, pause_lsn, count = [], record.next_lsn + _STEP_BYTES, 0
+            parts = []
+            pause_lsn = record.next_lsn + _STEP_BYTES
+            count = 0
 
 
 class _Newest:
@@ -194,7 +203,8 @@ class _Newest:
         """Add the events that fired next."""
         at = 0
         for batch, published_ms in pages:
-            table, at = _table(rows.part(at, at + batch.count), batch), at + batch.count
+            table = _table(rows.part(at, at + batch.count), batch)
+            at = at + batch.count
             key_len = np.asarray(batch.key_len)
             # Not erased events, copies of dead letters for one group, or events that were lost.
             is_wanted = (np.asarray(batch.flags) & TARGETED == 0) & (published_ms != 0)
@@ -204,7 +214,8 @@ class _Newest:
             self._plain.append(keyed := table[is_keyed])
             numbers = range(self._count, self._count + len(keyed))
             self._last.update(zip(compress(batch.keys(), is_keyed.tolist()), numbers, strict=True))
-            self._count, self._key_bytes = numbers.stop, self._key_bytes + int(key_len.sum())
+            self._count = numbers.stop
+            self._key_bytes = self._key_bytes + int(key_len.sum())
         if self._count >= _PLAIN_EVENTS or self._key_bytes >= _PLAIN_BYTES:
             self._digest()
         if sum(map(len, self._tables)) > 2 * len(self._tables[0]) + _PLAIN_EVENTS:
@@ -220,7 +231,10 @@ class _Newest:
         digests = b"".join([hashlib.blake2b(key, digest_size=16).digest() for key in self._last])
         table["high"], table["low"] = np.frombuffer(digests, "<u8").reshape(-1, 2).T
         self._tables.append(table)
-        self._plain, self._last, self._count, self._key_bytes = [np.empty(0, _ROW)], {}, 0, 0
+        self._plain = [np.empty(0, _ROW)]
+        self._last = {}
+        self._count = 0
+        self._key_bytes = 0
 
 
 def _table(rows: Rows, batch: EventBatch) -> _Table:

@@ -234,7 +234,9 @@ class _LoadBuilder:
     def empty(self) -> Load:
         """Remove all collected events from this builder and return them as one batch."""
         load = Load(self._runs)
-        self._runs, self._events, self._nbytes = [], EVENTS_MAX, self._limit
+        self._runs = []
+        self._events = EVENTS_MAX
+        self._nbytes = self._limit
         return load
 
     def __bool__(self) -> bool:
@@ -256,7 +258,8 @@ class ObsoleteEntries(NamedTuple):
 
 def find_obsolete_entries(log: Log, stop_lsn: int) -> ObsoleteEntries:
     """Find the derived state that only the log below `stop_lsn` needs. Does blocking I/O."""
-    cancels, carries = PendingSet(), []
+    cancels = PendingSet()
+    carries = []
     # Corruption in segments that are about to be deleted only leaves harmless stale rows.
     with suppress(CorruptRecord):
         for record in records.flatten(log.scan(log.start_lsn, stop_lsn)):

@@ -45,7 +45,8 @@ class CarryProposal:
         self.nbytes = load.nbytes + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        load, timers = self._load, staging.state.timers
+        load = self._load
+        timers = staging.state.timers
         pending = _among(timers.pending, load.offsets)
         cancelled = _among(timers.cancelled, load.offsets) if self._upgraded else None
         if erased := rows_among(staging.state.erasures.offsets, load.offsets):

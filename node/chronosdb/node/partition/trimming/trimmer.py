@@ -172,8 +172,10 @@ class LogTrimmer:
     def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
         """Apply changed topic settings, aborting a pass that was planned under the old ones."""
         if (limits, window_ms) != (self.limits, self._window_ms):
-            self._outdated, self.checked_ms = True, None
-        self.limits, self._window_ms = limits, window_ms
+            self._outdated = True
+            self.checked_ms = None
+        self.limits = limits
+        self._window_ms = window_ms
         if limits.compacts and self._report_growth not in self._committer.listeners:
             self._committer.listeners.append(self._report_growth)
 
@@ -193,7 +195,9 @@ class LogTrimmer:
         async with self.passing:
             self._dated = dated
             self._stamp_ms = max(now_ms, stamp_ms)
-            self._outdated, self._upgraded, self.checked_ms = False, upgraded, now_ms
+            self._outdated = False
+            self._upgraded = upgraded
+            self.checked_ms = now_ms
             self._checked_lsn = self._log.end_lsn
             try:
                 # A stopping partition may already have closed the log.
@@ -259,7 +263,8 @@ class LogTrimmer:
 
     def window_bytes(self, now_ms: int) -> int:
         """Return how many bytes past the retention limits the dedup window keeps from deletion."""
-        log, limits = self._log, self.limits
+        log = self._log
+        limits = self.limits
         is_shorter = 0 < limits.ms < self._window_ms
         is_over_size = 0 < limits.nbytes < log.end_lsn - log.start_lsn
         if self._stopping or limits.compacts or not (is_shorter or is_over_size):
@@ -279,7 +284,8 @@ class LogTrimmer:
 
     def _cursors(self) -> dict[str, int]:
         """Return the first position that each group keeps from deletion; -1 for a missing one."""
-        state, limits = self._state, self.limits
+        state = self._state
+        limits = self.limits
         cursors = {
             name: max(group.cursor.low, state.deleted_below)
             for name, group in state.groups.items()
@@ -294,7 +300,8 @@ class LogTrimmer:
         return min(self._cursors().values(), default=2**63 - 1)
 
     async def _must_seal(self, now_ms: int) -> bool:
-        last, limits = self._log.segments()[-1], self.limits
+        last = self._log.segments()[-1]
+        limits = self.limits
         log_ms = now_ms + self._state.times.offset_ms
         if limits.compacts:
             return compaction.must_seal(self._state.kept, self._log, limits, log_ms)
@@ -306,7 +313,8 @@ class LogTrimmer:
         )
         is_big = limits.nbytes and last.nbytes >= sealing.size_bytes(limits.nbytes)
         is_large = sealing.is_large(last, log_ms)
-        start_lsn, stop_lsn = max(last.start.lsn, self._restated_lsn), self._state.applied_lsn
+        start_lsn = max(last.start.lsn, self._restated_lsn)
+        stop_lsn = self._state.applied_lsn
         if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
             return False
         if not is_large and await patiently(
@@ -403,7 +411,8 @@ class LogTrimmer:
 
     async def _carry_and_keep(self, prefix: Prefix, cut: Point, now_ms: int) -> int:
         """Copy the events that are still needed, and restate the positions of a compaction's."""
-        state, survivors = self._state, None
+        state = self._state
+        survivors = None
         if self.limits.compacts:
             find = partial(compaction.Survivors.find, state, self._events, cut, self.limits)
             survivors = await find(now_ms, stamp_ms=self._stamp_ms, check=self._check_running)
@@ -439,7 +448,8 @@ class LogTrimmer:
 
     async def _carry(self, prefix: Prefix) -> tuple[int, int]:
         """Copy still-needed events from old segments to the log's end; return their count and size."""
-        carried, nbytes = PendingSet(), 0
+        carried = PendingSet()
+        nbytes = 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
         while (step := await self._threads.run(next, steps, _END)) is not _END:

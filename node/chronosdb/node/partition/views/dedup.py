@@ -188,7 +188,8 @@ class DedupIndex(View):
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
         catalog, retained, _ = self._next
         parts = [self._take_legacy(catalog)]
-        ids, offsets = iter(self._writing), iter(self._writing.values())
+        ids = iter(self._writing)
+        offsets = iter(self._writing.values())
         while some := list(islice(ids, _HASH_BATCH)):
             parts.append(entries_of(some, islice(offsets, len(some))))
         for key, value in catalog.advance(self._tables, np.concatenate(parts), retained):

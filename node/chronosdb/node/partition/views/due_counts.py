@@ -200,11 +200,13 @@ class DueCounts:
     def end_checkpoint(self) -> None:
         """Free the changes that the checkpoint has saved."""
         if self._saving is not None:
-            self._stamp, self._saving = self._saving[0], None
+            self._stamp = self._saving[0]
+            self._saving = None
 
     def _take_journals(self) -> list[_Journal]:
         journals = [*self._sealed, self._journal]
-        self._sealed, self._journal = [], _Journal()
+        self._sealed = []
+        self._journal = _Journal()
         return journals
 
 
@@ -219,8 +221,10 @@ def _changed_rows(
 def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, bytes]]:
     removed_ms = _sorted_times([_column(journal.removed_ms), _undated_times(store, [journal])])
     for unit_ms, prefix in _PAGES.items():
-        added, removed = journal.added // unit_ms, removed_ms // unit_ms
-        more, fewer = dict(_spans(added)), dict(_spans(removed))
+        added = journal.added // unit_ms
+        removed = removed_ms // unit_ms
+        more = dict(_spans(added))
+        fewer = dict(_spans(removed))
         for number in sorted(more | fewer):
             first = number * _SPAN
             page = np.bincount(added[more.get(number, slice(0))] - first, minlength=_SPAN)

@@ -98,7 +98,8 @@ class Endings:
             self.slide(window_lsn)
         self._saved.discard_all(self._passed)
         deletes = list(map(_key, self._passed_lsns))
-        self._passed, self._passed_lsns = PendingSet(), []
+        self._passed = PendingSet()
+        self._passed_lsns = []
         puts = []
         for span in self._inside():
             self._saved.add_all(span.offsets)

@@ -87,7 +87,8 @@ class Erasures(View):
         rows: list[tuple[bytes, object]] = [(_job_key(job.end_lsn), job) for job in self._fresh]
         if self._is_changed:
             rows.append((_HEAD, (self.end_lsn, self.offsets.to_bytes())))
-        self._fresh, self._is_changed = [], False
+        self._fresh = []
+        self._is_changed = False
         return Changes((key, msgspec.msgpack.encode(value)) for key, value in rows)
 
     def saved_jobs(self) -> Iterator[Job]:

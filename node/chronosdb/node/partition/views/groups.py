@@ -133,7 +133,8 @@ class Groups(dict[str, GroupState], View):
     def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Copy the groups now, and encode them lazily in the checkpoint thread."""
         groups = [(name, group.copy()) for name, group in self.items()]
-        ended, self._ended = self._ended - self.keys(), set()
+        ended = self._ended - self.keys()
+        self._ended = set()
         return Changes(
             ((name.encode(), msgspec.msgpack.encode(one.snapshot(name))) for name, one in groups),
             [name.encode() for name in ended],

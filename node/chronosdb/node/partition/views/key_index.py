@@ -127,10 +127,12 @@ class KeyIndex(View):
         except (CorruptStateError, msgspec.MsgspecError):
             self._store.write((), [_CATALOG, _PROGRESS])
             self._store.delete_range(b"", b"\xff")
-            catalog, progress = Catalog(), None
+            catalog = Catalog()
+            progress = None
         if progress is None or progress.applied_lsn != lsn:
             progress = _Progress(lsn, 0, 0, lsn)
-        self._catalog, self.keyed_lsn = catalog, progress.keyed_lsn
+        self._catalog = catalog
+        self.keyed_lsn = progress.keyed_lsn
         self.saved_lsn = self.read_lsn = max(catalog.saved_lsn, progress.saved_lsn)
 
     def begin_checkpoint(self, cut: Cut) -> Changes:
@@ -165,7 +167,8 @@ class KeyIndex(View):
 
     def write(self) -> Catalog:
         """Store the entries that are in memory, for `written`. Does blocking I/O."""
-        before, start_lsn = self._catalog, self._log.start_lsn
+        before = self._catalog
+        start_lsn = self._log.start_lsn
         entries = np.concatenate([np.empty(0, _ENTRY), *self._unsaved])
         kept = [one for one in before.generations if one.stop_lsn > start_lsn]
         last = _Generation(before.runs, max(self.saved_lsn, start_lsn), 0, 0)
@@ -188,7 +191,8 @@ class KeyIndex(View):
 
     def written(self, catalog: Catalog) -> None:
         """Free the entries that `write` has stored."""
-        self._catalog, self._unsaved = catalog, []
+        self._catalog = catalog
+        self._unsaved = []
         self.saved_lsn = max(self.saved_lsn, catalog.saved_lsn)
 
     def find(self, key: bytes, first_offset: int, limit: int) -> Due:
@@ -243,7 +247,8 @@ class _Found:
     def entries(self) -> Entries:
         entries = np.empty(len(self._keys), _ENTRY)
         entries["hash"] = np.fromiter(map(xxh32_intdigest, self._keys), np.uint32, len(entries))
-        entries["offset"], entries["due_ms"] = self._offsets, self._due_ms
+        entries["offset"] = self._offsets
+        entries["due_ms"] = self._due_ms
         return entries
 
 

@@ -46,7 +46,8 @@ class LogAge(View):
         self.clear()
 
     def clear(self) -> None:
-        self._uptime_ms, self._marks = 0, list[_Mark]()
+        self._uptime_ms = 0
+        self._marks = list[_Mark]()
         #: The clocks at the last `observe`.
         self._now_ms: int | None = None
         self._monotonic_ms: int | None = None
@@ -61,7 +62,8 @@ class LogAge(View):
         """
         if self._marks and self._monotonic_ms is not None:
             self._uptime_ms += monotonic_ms - self._monotonic_ms
-        self._now_ms, self._monotonic_ms = now_ms, monotonic_ms
+        self._now_ms = now_ms
+        self._monotonic_ms = monotonic_ms
         self.is_ahead = log_ms > now_ms + _AHEAD_MS
         marks = self._marks
         if not self.is_ahead or applied is None or (marks and marks[-1].place == applied):

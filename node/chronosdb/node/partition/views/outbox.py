@@ -70,7 +70,8 @@ class Outbox(View):
     def load(self, _lsn: int, /) -> None:
         if (saved := self._store.get(b"")) is not None:
             state = _decode(saved)
-            self.is_used, self.received = True, state.received
+            self.is_used = True
+            self.received = state.received
             self.add(sorted([*state.entries, *state.kafka_entries], key=lambda one: one[0]))
 
     @property

@@ -89,11 +89,13 @@ class Outcomes(View):
     def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             head = _decode_head(raw)
-            self._births, self.withdrawn = head.births, RunSet(records.unpack_runs(head.withdrawn))
+            self._births = head.births
+            self.withdrawn = RunSet(records.unpack_runs(head.withdrawn))
 
     def begin_at(self, position: int, lsn: int, groups: Iterable[str]) -> None:
         """Continue from a checkpoint of an earlier version, at `position` and `lsn`."""
-        self.known_from, self._is_head_changed = position, True
+        self.known_from = position
+        self._is_head_changed = True
         self._births = dict.fromkeys(groups, (lsn, 0))
 
     def begin_group(self, body: records.Group, lsn: int) -> None:
@@ -148,7 +150,8 @@ class Outcomes(View):
             rows |= self._writing.get(block, {}) | self._fresh.get(block, {})
         found = []
         for key, value in rows.items():
-            (last, tag), (first, lsn) = _KEY.unpack_from(key, len(_ROWS)), _VALUE.unpack(value)
+            (last, tag) = _KEY.unpack_from(key, len(_ROWS))
+            (first, lsn) = _VALUE.unpack(value)
             group = key[len(_ROWS) + _KEY.size :].decode()
             if (
                 first < stop

@@ -132,7 +132,8 @@ class Producers(View):
 
     def _hold(self, record: Record, start_lsn: int) -> None:
         key, entries = producer_records.read_hold(record)
-        held, nbytes = self.held.setdefault(key, Held()), sum(map(size_in_memory, entries))
+        held = self.held.setdefault(key, Held())
+        nbytes = sum(map(size_in_memory, entries))
         held.spans.append((start_lsn, record.next_lsn))
         held.entries += entries
         held.offsets.update((one.offset.group, one.target) for one in entries if one.offset)

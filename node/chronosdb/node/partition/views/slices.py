@@ -52,7 +52,8 @@ class Portion:
             Portion(Due(due.due_ms[first:stop], due.offsets[first:stop]), start_ms, end_ms)
             for (first, start_ms), (stop, end_ms) in bounds
         ]
-        last, last_ms = cuts[-1], int(cuts_ms[-1])
+        last = cuts[-1]
+        last_ms = int(cuts_ms[-1])
         rest = Due(due.due_ms[last:], due.offsets[last:])
         return [*parts, Portion(rest, last_ms, self.end_ms)]
 
@@ -162,7 +163,8 @@ class Slices:
         """
         rows: list[Due] = []
         numbers: list[int] = []
-        count, next_key = 0, None
+        count = 0
+        next_key = None
         for row_key, row in self._store.scan(max(key, _ROWS), _ROWS_END):
             if len(rows) == max_rows or count >= max_timers:
                 next_key = row_key
@@ -203,7 +205,8 @@ class _Runs:
     def __init__(self) -> None:
         self._added: list[Due] = []
         #: The newest due times and offsets. As arrays, single timers would take 50 times the memory.
-        self._due_ms, self._offsets = bytearray(), bytearray()
+        self._due_ms = bytearray()
+        self._offsets = bytearray()
         # Invariant: each run is sorted by time and more than twice as long as the next.
         self._runs: list[Due] = []
 
@@ -216,11 +219,9 @@ class _Runs:
 
     def _unpack(self) -> None:
         if self._offsets:
-            columns, self._due_ms, self._offsets = (
-                (self._due_ms, self._offsets),
-                bytearray(),
-                bytearray(),
-            )
+            columns = (self._due_ms, self._offsets)
+            self._due_ms = bytearray()
+            self._offsets = bytearray()
             self._added.append(Due(*(np.frombuffer(column, np.int64) for column in columns)))
 
     def parts(self) -> list[Due]:
@@ -255,7 +256,8 @@ def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, by
     # Narrow integers are sorted by radix, which is several times faster.
     distances = slices - slices.min()
     order = distances.astype(np.min_scalar_type(distances.max())).argsort(kind="stable")
-    due, slices = due.where(order), slices[order]
+    due = due.where(order)
+    slices = slices[order]
     edges = np.flatnonzero(np.diff(slices, prepend=-1, append=NEVER_MS))
     for number, row in zip(
         slices[edges[:-1]].tolist(), timer_row.packed_each(due, edges), strict=True

@@ -161,7 +161,8 @@ class PartitionState:
         self._dedup_memory = memory.dedup
         #: Each view with the prefix of its keys. A view may need earlier ones when it loads.
         self._views: list[tuple[bytes, View]] = []
-        add, reserve = self._add_view, partial(memory.dedup.reserve, log_id)
+        add = self._add_view
+        reserve = partial(memory.dedup.reserve, log_id)
         self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.dedup = add(
@@ -353,7 +354,8 @@ class PartitionState:
 
     def _restore_ended(self, carry: Carry) -> None:
         """Restore the ids, cancellations and last due times of carried events that are not pending."""
-        offsets, ids = carry.offsets, carry.batch.ids()
+        offsets = carry.offsets
+        ids = carry.batch.ids()
         self.timers.keep_cancelled(carry.start, offsets[carry.cancelled])
         # Only events whose PUBLISH record is deleted need this. The others are known from that
         # record.
@@ -580,7 +582,8 @@ class PartitionState:
         # Pending events of deleted segments are restored from CARRY records.
         start = self._log.segments()[0].start
         self.epoch = self.rewritten_lsn = self.saved_lsn = self.deleted_below = 0
-        self.applied_lsn, self.applied_ms = start.lsn, start.ts_ms
+        self.applied_lsn = start.lsn
+        self.applied_ms = start.ts_ms
         self._dedup_expiry.begin_at(Place(0, 0))
 
 

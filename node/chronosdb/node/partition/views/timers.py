@@ -135,7 +135,8 @@ class Timers(View):
 
     def fire(self, due: Due) -> None:
         """Mark events as fired."""
-        offsets, self._taken_ms = due.offsets, None
+        offsets = due.offsets
+        self._taken_ms = None
         if self._end(offsets) == len(offsets):
             self.counts.remove(due)
         else:  # A rebuild does not know the events of deleted segments.
@@ -219,7 +220,8 @@ class Timers(View):
             self._keep_share(now_ms)
         self.waiting_since_ms = now_ms
         if (wakeup_ms := self.next_wakeup_ms()) is None or wakeup_ms > now_ms:
-            self._taken_ms, self.caught_up_ms = None, now_ms
+            self._taken_ms = None
+            self.caught_up_ms = now_ms
             return NOTHING
         due = Due(*self.wheel.expire(now_ms, limit))
         if self.horizon_ms is not None:
@@ -228,7 +230,8 @@ class Timers(View):
                 self._load_at_once(taken)
                 taken.append(Due(*self.wheel.expire(now_ms, left)))
             due = joined(taken).ordered()
-        before_ms, count = self.caught_up_ms, len(due.offsets)
+        before_ms = self.caught_up_ms
+        count = len(due.offsets)
         if count < limit:
             self.caught_up_ms = now_ms
         if count:

@@ -81,7 +81,8 @@ class Checkpointer:
     @property
     def is_lagging(self) -> bool:
         """Whether checkpoints are so far behind the log that new writes must be held back."""
-        state, limit = self._state, self._lag_max_bytes
+        state = self._state
+        limit = self._lag_max_bytes
         return (
             state.applied_lsn - state.saved_lsn >= limit
             or state.dedup.unsaved * _EVENT_BYTES >= limit

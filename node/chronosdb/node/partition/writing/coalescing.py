@@ -38,7 +38,8 @@ def gather_singles(proposals: Sequence[Proposal]) -> list[Proposal | list[Publis
         if type(proposal) is PublishProposal and type(proposal.events) is SingleEvent:
             size += proposal.nbytes
             if run is None or size > COALESCED_BYTES:
-                run, size = [], proposal.nbytes
+                run = []
+                size = proposal.nbytes
                 items.append(run)
             run.append(proposal)
         else:
@@ -79,7 +80,8 @@ def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
         nbytes = len(one[1][0].batch.blob)
         if run and size + nbytes > COALESCED_BYTES:
             yield run
-            run, size = [], 0
+            run = []
+            size = 0
         run.append(one)
         size += nbytes
     yield run

@@ -99,7 +99,8 @@ class CommitLoop:
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
         """Commit through `journal` whenever `is_allowed` returns True."""
-        self._journal, self._is_allowed = journal, is_allowed
+        self._journal = journal
+        self._is_allowed = is_allowed
 
     def ask_for_journal(self) -> Journal | Bypass:
         """Return the journal, or the reason why it takes no entries in this turn.
@@ -168,7 +169,8 @@ class CommitLoop:
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
-        self._is_allowed, self._closed = lambda: False, Bypass.JOURNAL_OFF
+        self._is_allowed = lambda: False
+        self._closed = Bypass.JOURNAL_OFF
         async with self._trimming:
             await self._clear()
 
@@ -179,7 +181,9 @@ class CommitLoop:
         running. The chores go last. The senders get further turns in between, so that no response
         or delivery waits for the next step.
         """
-        writers, senders, now_ms = self.writers, self.senders, self._clock.now_ms()
+        writers = self.writers
+        senders = self.senders
+        now_ms = self._clock.now_ms()
         self._send(now_ms)
         if writers.due_ms <= now_ms and not self._jobs:
             writers.run_turn(now_ms)
@@ -246,7 +250,8 @@ class CommitLoop:
         If the journal is almost out of space, the writers wait for the allocation. If it is only
         running low, the space is allocated in the background. A large journal also starts a trim.
         """
-        journal, self._is_wanted = self._journal, False
+        journal = self._journal
+        self._is_wanted = False
         if (
             journal is None
             or self._is_low_on_space

@@ -231,7 +231,8 @@ class Committer:
         #: A requested deletion of segments: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
         #: Positions and offsets below these are committed and may be delivered (I6, I11).
-        self.end_position, self.end_offset = log.next_position, log.next_offset
+        self.end_position = log.next_position
+        self.end_offset = log.next_offset
         #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
 
@@ -314,7 +315,8 @@ class Committer:
         """Apply changed topic settings from the next write group on."""
         if options.dedup_window_ms != self._options.dedup_window_ms:
             self._window_checked_ms = 0
-        self._options, self._limits = options, limits
+        self._options = options
+        self._limits = limits
 
     def stop(self) -> None:
         """Finish the queued writes, write a checkpoint, and make `run` return."""
@@ -512,7 +514,8 @@ class Committer:
         effect: a proposal from retention stops consumer groups from starting in segments about to
         be deleted.
         """
-        state, slide = self._state, self._slide_window
+        state = self._state
+        slide = self._slide_window
         if not 0 <= self._cycle.began_ms - self._window_checked_ms < self._window_check_ms:
             slide()
         next_offset = self._log.next_offset

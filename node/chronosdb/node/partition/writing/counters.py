@@ -25,13 +25,43 @@ from chronosdb.wire.messages import Deliver
 
 #: Histogram bounds in milliseconds: fine for normal operation, coarse for outages.
 LATENESS_MS: Final = (
-    *(1, 2, 3, 5, 10, 20, 50, 100, 200, 500),
-    *(1000, 2000, 5000, 10_000, 30_000, 60_000, 600_000, 3_600_000),
+    1,
+    2,
+    3,
+    5,
+    10,
+    20,
+    50,
+    100,
+    200,
+    500,
+    1000,
+    2000,
+    5000,
+    10_000,
+    30_000,
+    60_000,
+    600_000,
+    3_600_000,
 )
 #: Seconds: from a fast disk's fsync to a broken one's.
 DURATION_S: Final = (
-    *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1),
-    *(0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
 )
 _COUNTED_BY_HEADER: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _REASONS: Final = {int(reason): reason for reason in SettleReason}
@@ -154,7 +184,8 @@ class Counters:
     def merge(self, other: Counters) -> None:
         """Add the counters of `other`, except the shared disk counters."""
         for name in self.__slots__:
-            ours, theirs = getattr(self, name), getattr(other, name)
+            ours = getattr(self, name)
+            theirs = getattr(other, name)
             match ours:
                 case int():
                     setattr(self, name, ours + theirs)

@@ -85,13 +85,16 @@ class Decisions(Struct):
 
     def group(self) -> WriteGroup:
         """Merge the accepted proposals' records, and add a FIRE record for the due timers."""
-        staging, drafts, expired = self.staging, self.drafts, self.expired
+        staging = self.staging
+        drafts = self.drafts
+        expired = self.expired
         fired = staging.remaining(expired) if staging.withdrawn else expired
         if staging.due:
             fired = joined([fired, *staging.due]).ordered()
         if len(fired.offsets):
             drafts.append(records.fire(fired, staging.now_ms, staging.epoch))
-        merged, published = drafts, staging.published
+        merged = drafts
+        published = staging.published
         if len(published) > 1:
             merged, published = coalesce(merged, published)
         nbytes = 0

@@ -110,7 +110,8 @@ class EffectPlan:
     @property
     def nbytes(self) -> int:
         """The size of the bodies that `stage` returns, without the receipts of repeated cancels."""
-        ends, batch = self._batch.body_ends, self._batch
+        ends = self._batch.body_ends
+        batch = self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
         events += RECEIPT_BYTES * (len(self._deadlines) + len(self._links))
         events += 2 * RECEIPT_BYTES * len(self._superseding)
@@ -127,7 +128,8 @@ class EffectPlan:
     def stage(self) -> list[Draft]:
         """Stage the changes, and return their records in the order in which they apply."""
         staging = self._staging
-        now_ms, epoch = staging.now_ms, staging.epoch
+        now_ms = staging.now_ms
+        epoch = staging.epoch
         parts = []
         if self._new:
             batch = self._batch.with_due(np.array(self._due_ms, np.int64).tobytes())
@@ -154,7 +156,9 @@ class EffectPlan:
 
     def _apply(self, i: int, offset: int | None) -> None:
         """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
-        verb, due_ms, staging = self._verbs[i], self._due_ms[i], self._staging
+        verb = self._verbs[i]
+        due_ms = self._due_ms[i]
+        staging = self._staging
         if verb == Verb.PUBLISH and offset is not None:
             duplicate = staging.is_duplicate(offset, self._existing(i, offset))
             if duplicate is None:
@@ -258,7 +262,8 @@ class EffectPlan:
 
     def _looks_back(self, i: int, offset: int) -> bool:
         """Tell whether an event has fired, and may still count as pending for effect `i`."""
-        called_ms, staging = self._terms_of(i).called_ms, self._staging
+        called_ms = self._terms_of(i).called_ms
+        staging = self._staging
         if not called_ms or offset in self._cancelled:
             return False
         if offset >= self._first_offset:

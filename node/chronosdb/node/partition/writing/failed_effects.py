@@ -37,7 +37,8 @@ def dead_letters(
     if not reasons:
         return []
     effects, _ = effects.unpacked()
-    batch, rows = effects.batch, []
+    batch = effects.batch
+    rows = []
     for i, reason in reasons.items():
         verb = Verb(effects.verbs[i])
         failure = FailureInfo(
@@ -51,7 +52,8 @@ def dead_letters(
             schedule_ts=now_ms if batch.due[i] == NOW else batch.due[i],
         )
         digest = blake2b(repr((origin, target, now_ms, i)).encode(), digest_size=16).hexdigest()
-        key, meta = batch.key(i) or b"", with_failure_info(batch.meta(i), failure)
+        key = batch.key(i) or b""
+        meta = with_failure_info(batch.meta(i), failure)
         rows.append(Row(f"dlq-{digest}".encode(), NOW, key, meta, batch.payload(i), RELATIVE))
     letters = Effects(bytes([Verb.PUBLISH]) * len(rows), EventBatch(encode_batch(rows)))
     return list(entries_of(LogName(dead_letter_topic(target.topic), 0, 0), letters, record_bytes))

@@ -28,7 +28,8 @@ class Lateness:
 
     def add(self, delay_ms: int) -> None:
         """Record a delay of more than `LATE_MS` that ends now."""
-        now_s, seconds = trio.current_time(), self._seconds
+        now_s = trio.current_time()
+        seconds = self._seconds
         last = floor(now_s)
         first = max(floor(now_s - (delay_ms - LATE_MS) / 1000), last - _COUNTED_MAX_S + 1)
         if seconds:

@@ -18,7 +18,8 @@ def commit_offset(group: str, position: int, metadata: str, outcome: Outcome) ->
 
 def stage_offset(staging: Staging, offset: records.Group) -> Draft | None:
     """Stage a group's offset, and return its record unless nothing changes."""
-    group, metadata = offset.group, offset.metadata
+    group = offset.group
+    metadata = offset.metadata
     if offset.start < 0:
         if not staging.has_group(group):
             return None

@@ -62,13 +62,17 @@ class Cycle:
         self.reads = KeptReads()
         self.waits = 0
         #: When the phase last left IDLE: on the wall clock, and on the monotonic one.
-        self.began_ms, self.began_s = 0, 0.0
+        self.began_ms = 0
+        self.began_s = 0.0
 
     def begin(self, phase: Phase, proposals: list[Proposal], now_ms: int) -> None:
         """Leave IDLE, and take over `proposals`."""
         assert self.phase is IDLE and phase in TRANSITIONS[IDLE] and not self.proposals  # noqa: PT018
-        self.phase, self.proposals, self.waits = phase, proposals, 0
-        self.began_ms, self.began_s = now_ms, self._now_s()
+        self.phase = phase
+        self.proposals = proposals
+        self.waits = 0
+        self.began_ms = now_ms
+        self.began_s = self._now_s()
 
     def enter(self, phase: Phase) -> None:
         """Go on to the next phase."""

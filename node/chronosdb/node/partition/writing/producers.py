@@ -164,8 +164,10 @@ def _expired(staging: Staging) -> list[bytes]:
 
 def _check_capacity(staging: Staging, key: bytes, entries: Sequence[KafkaEntry]) -> None:
     """Check the limits on memory. One write group may exceed them."""
-    producers, outbox = staging.state.producers, staging.state.outbox
-    nbytes, held = sum(map(size_in_memory, entries)), producers.held.get(key)
+    producers = staging.state.producers
+    outbox = staging.state.outbox
+    nbytes = sum(map(size_in_memory, entries))
+    held = producers.held.get(key)
     if nbytes + (held.nbytes if held else 0) > TRANSACTION_BYTES_MAX:
         raise InvalidArgument(
             f"the transaction would exceed {TRANSACTION_BYTES_MAX} bytes: commit more often"

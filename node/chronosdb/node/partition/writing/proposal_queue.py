@@ -54,7 +54,9 @@ class ProposalQueue:
         """Queue the requests that were held back, and return whether there were any."""
         if not self._lingering:
             return False
-        lingering, self._lingering, self.linger_ends_ms = self._lingering, [], inf
+        lingering = self._lingering
+        self._lingering = []
+        self.linger_ends_ms = inf
         for proposal in lingering:
             self.add(proposal)
         return True

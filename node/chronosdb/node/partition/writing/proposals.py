@@ -127,7 +127,9 @@ class PublishProposal:
             InvalidArgument: an event that is due now has expired, or one is due too far ahead.
             Overloaded: too many events would be pending.
         """
-        batch, ids, start = self._batch, self._batch.ids(), staging.next_offset
+        batch = self._batch
+        ids = self._batch.ids()
+        start = staging.next_offset
         known = staging.find(ids)
         offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
         targets: dict[int, int] = {}
@@ -154,7 +156,8 @@ class PublishProposal:
     def _note_states(self, staging: Staging) -> None:
         """Add to the result whether each duplicate's original is pending, fired or cancelled."""
         assert self._placement is not None
-        offsets, duplicates = self._placement.offsets, self._placement.duplicates
+        offsets = self._placement.offsets
+        duplicates = self._placement.duplicates
         if offsets and duplicates:
             states = list(map(staging.event_state, compress(offsets, duplicates)))
             self._placement = replace(self._placement, states=states)

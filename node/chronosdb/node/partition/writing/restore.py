@@ -57,7 +57,8 @@ class RestoreProposal:
         self.nbytes = len(batch.blob) + 16 * len(originals) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        earlier, ids = staging.receipt(self._token), self._batch.ids()
+        earlier = staging.receipt(self._token)
+        ids = self._batch.ids()
         holders = staging.find(ids) or [None] * len(ids)
         barred = self._barred(staging.receipts)
         rows = [
@@ -68,7 +69,8 @@ class RestoreProposal:
         self._count = len(rows) + (earlier or 0)
         if not rows:
             return None
-        batch, start = self._batch.select(rows), staging.next_offset
+        batch = self._batch.select(rows)
+        start = staging.next_offset
         offsets = {ids[row]: offset for offset, row in enumerate(rows, start)}
         originals = {offset: self._originals[row] for offset, row in enumerate(rows, start)}
         targets = links.of_successors(staging, originals)

@@ -228,7 +228,8 @@ class Staging(Struct):
             InvalidArgument, Overloaded: `limited` is set, and the batch exceeds the topic's limits.
         """
         assert stored.start == self.next_offset
-        batch, due = stored.batch if moved is None else moved, NOTHING
+        batch = stored.batch if moved is None else moved
+        due = NOTHING
         if batch.count > FEW or min(batch.due) <= self.now_ms:
             due_ms = np.frombuffer(batch.due, np.int64)
             past = (due_ms <= self.now_ms).nonzero()[0]

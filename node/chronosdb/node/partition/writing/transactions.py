@@ -161,7 +161,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self.nbytes = _OVERHEAD + sum(len(some.batch.blob) for some in effects.values())
 
     def decide(self, staging: Staging) -> Draft | None:
-        token, inputs = self._transaction.token, self._transaction.inputs
+        token = self._transaction.token
+        inputs = self._transaction.inputs
         if (receipt := staging.receipt(token)) is not None:
             self._fired.is_repeat = True
             self._result = (
@@ -175,7 +176,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
             return staging.add_receipt(token, _FENCED)
         if isinstance(self._transaction.effects, ChronosError):
             raise self._transaction.effects
-        plan, outgoing = None, self._remote
+        plan = None
+        outgoing = self._remote
         if self._local is not None:
             plan, letters = self._plan(staging, self._local, self._reads, token)
             outgoing = outgoing + letters
@@ -189,7 +191,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
 
     @override
     def committed(self) -> None:
-        inputs, result = self._transaction.inputs, self._result
+        inputs = self._transaction.inputs
+        result = self._result
         if inputs is not None and isinstance(result, CommitResult) and not result.duplicate:
             inputs.settled()
         super().committed()
@@ -229,7 +232,8 @@ class ReceiveProposal(_EffectsProposal[Serial]):
         if staging.limits.max_pending:
             new = new[: max(1, staging.limits.max_pending - staging.pending)]
         kafka = [entry for _, entry in new if isinstance(entry, KafkaEntry)]
-        plan, letters = None, list[Entry]()
+        plan = None
+        letters = list[Entry]()
         if some := [entry.effects for _, entry in new if entry.verbs]:
             effects = Effects.joined(some)
             if kafka:

@@ -164,7 +164,8 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
     events = []
     missed: list[int] = []
     for frame in await call.retry(call.session.pull, request, on_missed=missed.extend):
-        batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
+        batch = EventBatch(frame.batch)
+        attempts = frame.attempts.cast("H")
         levels = frame.suspicion if isinstance(frame, DeliverSuspects) else None
         for i, position in enumerate(frame.positions.cast("q")):
             lease = Lease(position, attempts[i], frame.since_ms)

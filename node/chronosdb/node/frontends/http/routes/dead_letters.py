@@ -148,9 +148,11 @@ async def list_causes(call: Call, topic: Name, query: CauseQuery) -> Causes:
     by_group = Counter[str]()
 
     def tally(letter: Letter) -> None:
-        name, reason = letter.cause, letter.failure.reason if letter.failure else ""
+        name = letter.cause
+        reason = letter.failure.reason if letter.failure else ""
         cause = causes.setdefault(name, Cause(name, reason, [], 0, letter.failed_ms))
-        cause.count, cause.first_ts = cause.count + 1, letter.failed_ms
+        cause.count = cause.count + 1
+        cause.first_ts = letter.failed_ms
         if letter.group:
             by_group[letter.group] += 1
             if letter.group not in cause.groups and len(cause.groups) < _CAUSES_MAX:
@@ -172,7 +174,8 @@ async def _list(
     """Return a page of letters. `convert` gives a letter's size on the page, and its converter."""
     if not (partitions := await _partitions(call, topic)):
         return [], None
-    wanted, name = query.selection(call.now_ms()), dead_letter_topic(topic)
+    wanted = query.selection(call.now_ms())
+    name = dead_letter_topic(topic)
     is_filtered = query.contains or wanted != Selection()
     rows = MAX_RETRY_IDS if is_filtered else min(MAX_RETRY_IDS, share(query.limit, partitions)[0])
 

@@ -179,8 +179,10 @@ async def _find(
     call: Call, topic: str, partitions: range, message_id: str, key: bytes | None
 ) -> list[tuple[int, m.GetReply]]:
     """Return the partition and the stored event of each match."""
-    raw_id, count = check_message_id(message_id), len(partitions)
-    search, replies = IdSearch(key, raw_id, count), {}
+    raw_id = check_message_id(message_id)
+    count = len(partitions)
+    search = IdSearch(key, raw_id, count)
+    replies = {}
 
     async def ask(partition: int) -> None:
         reply = await call.retry(call.session.get, topic, partition, raw_id, partitions=count)
@@ -201,9 +203,11 @@ async def _change(
     change: Callable[..., Awaitable[Outcome]],
 ) -> Outcome:
     """Apply a change to each match, and return the outcome. Raises NotFound."""
-    session, raw_id = call.session, check_message_id(message_id)
+    session = call.session
+    raw_id = check_message_id(message_id)
     partitions = await call.partitions(Action.CHANGE, topic)
-    count, read = len(partitions), Permission(Action.READ, Resource(Kind.TOPIC, topic))
+    count = len(partitions)
+    read = Permission(Action.READ, Resource(Kind.TOPIC, topic))
     if session.policy.allows(session.principal, read):
         targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
     else:

@@ -217,7 +217,8 @@ async def _cancel(
     result = Cancelled(count)
     result.stop_at(cursor)
     if not body.dry_run and period.until_ms:
-        result.since, result.until = period.since_ms, period.until_ms
+        result.since = period.since_ms
+        result.until = period.until_ms
         result.cancel_id = period.cancel_id
     return result
 
@@ -242,7 +243,8 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
         new_token=partial(call.random.randbytes, 16),
     )
     left = asdict(result)
-    count, searched_from = left.pop("restored"), left.pop("searched_from")
+    count = left.pop("restored")
+    searched_from = left.pop("searched_from")
     restored = Restored(count, sum(left.values()), left_alone=left, searched_from=searched_from)
     restored.stop_at(cursor)
     return restored
@@ -255,7 +257,8 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     An event is `skipped` if that time is past its expiry or the topic's `max_delay_ms`.
     """
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
-    target, (start, end) = now_ms if due is None else due, body.bounds(now_ms)
+    target = now_ms if due is None else due
+    (start, end) = body.bounds(now_ms)
     if body.dry_run:
         found = await _cancel(call, topic, body)
         return Moved(found.count, more=found.more, next=found.next, schedule_ts=target)

@@ -131,7 +131,8 @@ async def publish_batch(
     The request is not atomic. After an error, `details.stored` lists the indices of the events
     that are known to be stored, and `details.results` has their results if there are any.
     """
-    items, now_ms = [], call.now_ms()
+    items = []
+    now_ms = call.now_ms()
     for index, new_id in enumerate(_new_ids(call, len(body.events))):
         try:
             items.append(_item(body.events[index], new_id, query, now_ms))
@@ -179,7 +180,8 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
         call.session.policy.charge(0)
     except Overloaded as error:
         raise HttpError(429, error.code, error.message) from None
-    rows, routed = [item.row for item in items], defaultdict[int, list[int]](list)
+    rows = [item.row for item in items]
+    routed = defaultdict[int, list[int]](list)
     for index, row in enumerate(rows):
         routed[partition_for(row.key or None, row.message_id, count)].append(index)
     results: dict[int, Published] = {}
@@ -190,7 +192,8 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
         for indices in _batches(items, routed[partition]):
             some = [items[i] for i in indices]
             send = _operation(call, some, now_ms)
-            batch, acks = encode_batch([item.row for item in some]), check_acks(some[0].acks)
+            batch = encode_batch([item.row for item in some])
+            acks = check_acks(some[0].acks)
             attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
             done = await (call.retry(attempt) if retry else attempt())
             for n, i in enumerate(indices):
@@ -246,7 +249,8 @@ def _operation(
     token = _token(call, items)
 
     async def send(topic: str, partition: int, batch: bytes, **options: Any) -> PublishResult:
-        session, fields = call.session, (topic, partition, batch, token)
+        session = call.session
+        fields = (topic, partition, batch, token)
         waited_ms = None if reuse.terms.until_started else call.now_ms() - began_ms
         if waited_ms is None or waited_ms >= LATE_CALL_MS:
             unstarted = partial(session.replace_unstarted, max_wait_ms=reuse.max_wait_ms)
@@ -276,10 +280,12 @@ def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
     """Split the indices of one partition's events into batches of one kind and limited size."""
     first = nbytes = 0
     for n, index in enumerate(indices):
-        row, differs = items[index].row, _kind(items[index]) != _kind(items[indices[first]])
+        row = items[index].row
+        differs = _kind(items[index]) != _kind(items[indices[first]])
         size = len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
         if differs or (nbytes and nbytes + size > _BATCH_BYTES):
             yield indices[first:n]
-            first, nbytes = n, 0
+            first = n
+            nbytes = 0
         nbytes += size
     yield indices[first:]

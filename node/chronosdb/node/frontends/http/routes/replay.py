@@ -102,7 +102,8 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
             page = await call.session.read_replay(request)
         found: deque[Row[m.ReplayPlace, ReplayedEvent]] = deque()
         for frame in page.frames:
-            events, batch = ReplayChunk(frame, query.by, index), EventBatch(frame.batch)
+            events = ReplayChunk(frame, query.by, index)
+            batch = EventBatch(frame.batch)
             for i in rows_with(batch, query.contains):
                 if key is None or key == batch.key(i):
                     place = events.place_after(i, page.start)
@@ -110,7 +111,8 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
                     convert = partial(_event, events, batch, i, query.max_payload)
                     row = Row(order, place, len(batch.body(i)), convert)
                     if query.newest_first:
-                        row.order, row.after = -order, replace(place, until=place.at - 1, at=0)
+                        row.order = -order
+                        row.after = replace(place, until=place.at - 1, at=0)
                     found.append(row)
             if batch.count:
                 place = events.place_after(batch.count - 1, page.start)
@@ -132,9 +134,11 @@ async def _read_last(call: Call, request: m.Replay, rows: int) -> ReplayPage:
     read = call.session.read_replay
     # Retention may have deleted the oldest events since the previous page.
     first = (await read(replace(request, place=None, credit=1))).start
-    until, topic = first.until, first.topic
+    until = first.until
+    topic = first.topic
     if request.place is not None:
-        until, topic = min(until, request.place.until), request.place.topic
+        until = min(until, request.place.until)
+        topic = request.place.topic
     elif request.end is not None:
         until = (await read(replace(request, start=request.end, end=None, credit=1))).start.at
     while True:

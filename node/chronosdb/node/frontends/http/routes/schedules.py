@@ -127,7 +127,8 @@ async def list_schedules(call: Call, query: ScheduleQuery) -> SchedulePage:
 @routes.put(_SCHEDULE)
 async def put_schedule(call: Call, name: Name, body: NewSchedule) -> Schedule:
     """Create a schedule, or replace one that differs."""
-    now_ms, duration_ms = call.now_ms(), partial(span_ms, limit_ms=limits.MAX_TIME_MS)
+    now_ms = call.now_ms()
+    duration_ms = partial(span_ms, limit_ms=limits.MAX_TIME_MS)
     timetable = m.Timetable(
         body.cron,
         None if body.every is None else duration_ms("every", body.every),
@@ -140,7 +141,8 @@ async def put_schedule(call: Call, name: Name, body: NewSchedule) -> Schedule:
     )
     age = body.catch_up
     catch_up = age if isinstance(age, str) and age.isalpha() else duration_ms("catch_up", age)
-    payload, meta = body.raw_payload(), body.raw_meta()
+    payload = body.raw_payload()
+    meta = body.raw_meta()
     if (
         len(payload) > limits.MAX_SCHEDULE_PAYLOAD_BYTES
         or len(meta) > limits.MAX_SCHEDULE_META_BYTES
@@ -195,7 +197,9 @@ async def trigger_schedule(call: Call, name: Name) -> Triggered:
 async def _shown(
     call: Call, schedule: m.Schedule, wanted: Runs, max_payload: int = limits.MAX_PAYLOAD_BYTES
 ) -> Schedule:
-    spec, runs, last_ms = schedule.spec, [], schedule.last_ms
+    spec = schedule.spec
+    runs = []
+    last_ms = schedule.last_ms
     if wanted.runs and schedule.next_ms is not None:
         await trio.lowlevel.checkpoint()
         with suppress(NotFound):  # The schedule was just deleted.

@@ -124,7 +124,8 @@ async def list_group_events(
         chunk = Chunk[int, GroupEvent](deque(), page.next)
         if not page.batch:
             return chunk
-        batch, positions = EventBatch(page.batch), page.positions.cast("q")
+        batch = EventBatch(page.batch)
+        positions = page.positions.cast("q")
 
         def event(i: int) -> GroupEvent:
             return GroupEvent(
