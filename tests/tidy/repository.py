@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,14 @@ EVERYTHING = python_files(*SOURCE_FOLDERS, "tests", "bench")
 
 def read(path: str) -> str:
     return (ROOT / path).read_text()
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield all nested statements. Unlike `ast.walk`, skip the far more numerous expressions."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from statements(child)
 
 
 @cache

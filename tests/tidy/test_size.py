@@ -5,17 +5,9 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from tests.tidy.repository import EVERYTHING, read
+from tests.tidy.repository import EVERYTHING, read, statements
 
 FUNCTION_LINES_MAX = 60
-
-
-def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield all nested statements. Unlike `ast.walk`, skip the far more numerous expressions."""
-    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
-        for child in getattr(node, block, ()):
-            yield child
-            yield from statements(child)
 
 
 def functions(path: str) -> Iterator[tuple[str, int]]:
