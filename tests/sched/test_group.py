@@ -10,8 +10,18 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from chronosdb.sched import ATTEMPTS_MAX, Cursor, Failure, Grant, GroupQueue, Retry, RetryPolicy
+from chronosdb.sched import (
+    ATTEMPTS_MAX,
+    Cursor,
+    Failure,
+    Grant,
+    GroupQueue,
+    Instant,
+    Retry,
+    RetryPolicy,
+)
 from chronosdb.sched.group import EXPIRE_STEP, RELEASE_STEP
+from tests.sched.clocks import instant, monotonic
 
 if TYPE_CHECKING:
     from chronosdb.sched import Run
@@ -58,8 +68,8 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
         due = [p for p in self.of("waiting") if self.model[p][2] <= self.now_ms]
         fresh = [p for p in range(self.end) if p not in self.model]
         expected = [(p, self.model[p][1]) for p in due] + [(p, 1) for p in fresh]
-        assert self.queue.has_work(self.end, self.now_ms) == bool(expected)
-        grants = self.queue.take(member, limit, self.end, self.now_ms)
+        assert self.queue.has_work(self.end, instant(self.now_ms)) == bool(expected)
+        grants = self.queue.take(member, limit, self.end, instant(self.now_ms))
         taken = [(p, grant.attempt) for grant in grants for p in range(grant.start, grant.stop)]
         assert taken == expected[:limit]
         if sent < len(taken):
@@ -108,7 +118,7 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
     @rule()
     def expire(self) -> None:
         late = [p for p in self.of("leased") if self.model[p][3] <= self.now_ms]
-        self.check_failures(self.queue.expire(self.now_ms, 0.5), late, None)
+        self.check_failures(self.queue.expire(instant(self.now_ms), 0.5), late, None)
 
     def check_failures(self, got: list[Failure], failed: list[int], delay: int | None) -> None:
         expected = []
@@ -137,7 +147,7 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
     def extend(self, run: Run, member: int, attempt: int, ms: int) -> None:
         held = [p for p in self.of("leased", member, attempt) if p in range(*run)]
         until_ms = self.now_ms + ms
-        assert self.queue.extend(*run, member, attempt, until_ms) == len(held)
+        assert self.queue.extend(*run, member, attempt, monotonic(until_ms)) == len(held)
         for position in held:
             later_ms = max(until_ms, self.model[position][3])
             self.model[position] = ("leased", member, attempt, later_ms)
@@ -170,10 +180,10 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
 
     @invariant()
     def next_event_is_the_earliest_deadline_or_retry(self) -> None:
-        self.queue.has_work(self.end, self.now_ms)
+        self.queue.has_work(self.end, instant(self.now_ms))
         times = [self.model[p][3] for p in self.of("leased")]
         times += [due for p in self.of("waiting") if (due := self.model[p][2]) > self.now_ms]
-        assert self.queue.next_event_ms() == min(times, default=None)
+        assert self.queue.next_event_ms(instant(0)) == min(times, default=None)
 
     def teardown(self) -> None:
         """Check that every fired position can eventually be settled."""
@@ -181,13 +191,13 @@ class GroupQueueAgainstDict(RuleBasedStateMachine):
             return
         for _ in range(2 * POLICY.max_attempts):
             self.now_ms += 100
-            self.queue.expire(self.now_ms, 0.0)
-            for grant in self.queue.take(1, UNIVERSE, self.end, self.now_ms):
+            self.queue.expire(instant(self.now_ms), 0.0)
+            for grant in self.queue.take(1, UNIVERSE, self.end, instant(self.now_ms)):
                 self.queue.ack(grant.start, grant.stop)
         self.queue.ack(0, self.end)
         self.queue.commit(0, self.end or 1)
         assert self.queue.lag(self.end) == 0
-        assert not self.queue.has_work(self.end, self.now_ms)
+        assert not self.queue.has_work(self.end, instant(self.now_ms))
 
 
 TestGroupQueue = GroupQueueAgainstDict.TestCase
@@ -196,7 +206,7 @@ TestGroupQueue.settings = settings(max_examples=60, stateful_step_count=40, dead
 
 def test_a_batch_is_one_grant_and_one_ack():
     group = queue()
-    assert group.take(1, 500, 10_000, 0) == [Grant(0, 500, 1)]
+    assert group.take(1, 500, 10_000, instant(0)) == [Grant(0, 500, 1)]
     assert group.ack(0, 500) == [(0, 500)]
     assert group.ack(0, 500) == []
     group.commit(0, 500)
@@ -205,27 +215,27 @@ def test_a_batch_is_one_grant_and_one_ack():
 
 def test_an_acked_event_is_not_settled_before_the_commit():
     group = queue()
-    group.take(1, 10, 10, 0)
+    group.take(1, 10, 10, instant(0))
     group.ack(0, 10)
     assert group.lag(10) == 10
-    assert not group.has_work(10, 10_000)
+    assert not group.has_work(10, instant(10_000))
     group.commit(0, 10)
     assert group.lag(10) == 0
 
 
 def test_a_late_ack_counts_after_the_lease_went_to_another_member():
     group = queue()
-    group.take(1, 1, 1, 0)
-    group.expire(10, 0.0)
-    assert group.take(2, 1, 1, 14) == [Grant(0, 1, 2)]
+    group.take(1, 1, 1, instant(0))
+    group.expire(instant(10), 0.0)
+    assert group.take(2, 1, 1, instant(14)) == [Grant(0, 1, 2)]
     assert group.ack(0, 1) == [(0, 1)]
     assert group.in_flight(2) == 0
-    assert group.expire(1_000, 0.0) == []
+    assert group.expire(instant(1_000), 0.0) == []
 
 
 def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions():
     group = queue()
-    group.take(1, 6, 10, 0)
+    group.take(1, 6, 10, instant(0))
     group.fail(2, 4, 1, 1, now_ms=0, unit=0.0)
     group.ack(5, 6)
     group.commit(5, 6)
@@ -235,16 +245,16 @@ def test_an_ack_in_pieces_covers_leases_retries_and_settled_positions():
 
 def test_an_ack_of_undelivered_positions_is_ignored():
     group = queue()
-    group.take(1, 5, 10, 0)
+    group.take(1, 5, 10, instant(0))
     assert group.ack(3, 10) == [(3, 5)]
-    assert group.take(1, 5, 10, 0) == [Grant(5, 10, 1)]
+    assert group.take(1, 5, 10, instant(0)) == [Grant(5, 10, 1)]
 
 
 def test_an_ack_below_end_counts_for_deliveries_from_before_a_restart():
     group = queue()
     assert group.ack(3, 5) == []
     assert group.ack(3, 99, end=5) == [(3, 5)]
-    assert group.take(1, 9, 7, 0) == [Grant(0, 3, 1), Grant(5, 7, 1)]
+    assert group.take(1, 9, 7, instant(0)) == [Grant(0, 3, 1), Grant(5, 7, 1)]
 
 
 def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart():
@@ -252,14 +262,14 @@ def test_settled_runs_above_the_low_mark_are_skipped_after_a_restart():
     cursor.settle(2, 4)
     cursor.settle(5, 6)
     group = GroupQueue(POLICY, cursor)
-    assert group.take(1, 4, 9, 0) == [Grant(0, 2, 1), Grant(4, 5, 1), Grant(6, 7, 1)]
+    assert group.take(1, 4, 9, instant(0)) == [Grant(0, 2, 1), Grant(4, 5, 1), Grant(6, 7, 1)]
 
 
 def test_a_commit_without_an_ack_ends_leases_retries_and_parking():
     group = queue(RetryPolicy(max_attempts=2))
-    group.take(1, 9, 9, 0)
+    group.take(1, 9, 9, instant(0))
     group.fail(0, 3, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
-    group.take(1, 2, 9, 0)
+    group.take(1, 2, 9, instant(0))
     group.fail(0, 2, 1, 2, now_ms=0, unit=0.0)
     assert group.parked() == [(0, 2)]
     assert list(group.retries) == [2]
@@ -274,21 +284,21 @@ def test_a_commit_without_an_ack_ends_leases_retries_and_parking():
 def test_a_position_committed_before_delivery_is_never_leased():
     group = queue()
     group.commit(2, 4)
-    assert group.take(1, 9, 6, 0) == [Grant(0, 2, 1), Grant(4, 6, 1)]
+    assert group.take(1, 9, 6, instant(0)) == [Grant(0, 2, 1), Grant(4, 6, 1)]
 
 
 def test_a_nack_with_a_delay_waits_that_long():
     group = queue()
-    group.take(1, 1, 1, 0)
+    group.take(1, 1, 1, instant(0))
     failures = group.fail(0, 1, 1, 1, now_ms=5, unit=0.0, delay_ms=100)
     assert failures == [Failure(0, 1, Retry(2, 105, 1))]
-    assert group.take(1, 1, 1, 104) == []
-    assert group.take(1, 1, 1, 105) == [Grant(0, 1, 2)]
+    assert group.take(1, 1, 1, instant(104)) == []
+    assert group.take(1, 1, 1, instant(105)) == [Grant(0, 1, 2)]
 
 
 def test_only_the_holder_of_that_attempt_can_nack():
     group = queue()
-    group.take(1, 1, 1, 0)
+    group.take(1, 1, 1, instant(0))
     assert group.fail(0, 1, 2, 1, now_ms=0, unit=0.0) == []
     assert group.fail(0, 1, 1, 2, now_ms=0, unit=0.0) == []
     assert group.fail(0, 1, 1, 0, now_ms=0, unit=0.0) == []
@@ -297,74 +307,74 @@ def test_only_the_holder_of_that_attempt_can_nack():
 
 def test_the_last_attempt_parks_and_a_late_ack_still_saves_it():
     group = queue(RetryPolicy(max_attempts=1))
-    group.take(1, 2, 2, 0)
+    group.take(1, 2, 2, instant(0))
     failures = group.fail(0, 2, 1, 1, now_ms=0, unit=0.0)
     assert failures == [Failure(0, 1, None), Failure(1, 1, None)]
     assert group.parked() == [(0, 2)]
     assert group.ack(1, 2) == [(1, 2)]
     assert group.parked() == [(0, 1)]
-    assert group.take(1, 2, 2, 10**9) == []
+    assert group.take(1, 2, 2, instant(10**9)) == []
 
 
 def test_a_disconnect_counts_as_a_delivery_but_not_as_a_failure():
     group = queue(RetryPolicy(max_attempts=2, jitter=0.0))
     for attempt in (1, 2, 3):
-        assert group.take(1, 1, 1, 0) == [Grant(0, 1, attempt)]
+        assert group.take(1, 1, 1, instant(0)) == [Grant(0, 1, attempt)]
         assert group.release(1, 0) == [(0, 1)]
-    group.take(1, 1, 1, 0)
+    group.take(1, 1, 1, instant(0))
     assert group.fail(0, 1, 1, 4, now_ms=0, unit=0.0) == [Failure(0, 4, Retry(5, 1000, 1))]
-    group.take(1, 1, 1, 1000)
+    group.take(1, 1, 1, instant(1000))
     assert group.release(1, 1000) == [(0, 1)]
-    group.take(1, 1, 1, 1000)
+    group.take(1, 1, 1, instant(1000))
     assert group.fail(0, 1, 1, 6, now_ms=0, unit=0.0) == [Failure(0, 6, None)]
 
 
 def test_untake_preserves_the_failure_count():
     group = queue()
-    group.take(1, 2, 2, 0)
+    group.take(1, 2, 2, instant(0))
     group.fail(0, 2, 1, 1, now_ms=0, unit=0.0, delay_ms=0)
-    group.undo_take(group.take(1, 2, 2, 0), 1, 0)
-    assert group.take(1, 2, 2, 0) == [Grant(1, 2, 2)]
+    group.undo_take(group.take(1, 2, 2, instant(0)), 1, 0)
+    assert group.take(1, 2, 2, instant(0)) == [Grant(1, 2, 2)]
     assert group.fail(0, 2, 1, 2, now_ms=0, unit=0.0) == [Failure(0, 2, None), Failure(1, 2, None)]
 
 
 def test_attempt_numbers_saturate():
     group = GroupQueue(POLICY, Cursor(), {0: Retry(ATTEMPTS_MAX - 1, 0)})
     for attempt in (ATTEMPTS_MAX - 1, ATTEMPTS_MAX, ATTEMPTS_MAX):
-        assert group.take(1, 1, 1, 0) == [Grant(0, 1, attempt)]
+        assert group.take(1, 1, 1, instant(0)) == [Grant(0, 1, attempt)]
         group.release(1, 0)
 
 
 def test_a_new_policy_holds_for_the_next_decision():
     group = queue(RetryPolicy(max_attempts=9))
-    group.take(1, 1, 1, 0)
+    group.take(1, 1, 1, instant(0))
     group.policy = RetryPolicy(max_attempts=1, ack_timeout_ms=7)
-    assert group.expire(30_000, 0.0) == [Failure(0, 1, None)]
-    group.take(1, 1, 2, 0)
-    assert group.next_event_ms() == 7
+    assert group.expire(instant(30_000), 0.0) == [Failure(0, 1, None)]
+    group.take(1, 1, 2, instant(0))
+    assert group.next_event_ms(instant(0)) == 7
 
 
 def test_a_retry_above_the_committed_end_is_not_sent():
     group = GroupQueue(POLICY, Cursor(), {5: Retry(2, 0)})
-    assert group.take(1, 9, 3, 0) == [Grant(0, 3, 1)]
-    assert group.take(1, 9, 6, 0) == [Grant(5, 6, 2), Grant(3, 5, 1)]
+    assert group.take(1, 9, 3, instant(0)) == [Grant(0, 3, 1)]
+    assert group.take(1, 9, 6, instant(0)) == [Grant(5, 6, 2), Grant(3, 5, 1)]
 
 
 def test_a_saved_retry_of_a_settled_position_is_ignored():
     group = GroupQueue(POLICY, Cursor(3), {1: Retry(2, 0)})
-    assert group.take(1, 9, 4, 0) == [Grant(3, 4, 1)]
+    assert group.take(1, 9, 4, instant(0)) == [Grant(3, 4, 1)]
 
 
 def test_retries_of_unequal_attempts_are_separate_grants():
     retries = {0: Retry(2, 0), 1: Retry(2, 0), 2: Retry(3, 0), 4: Retry(3, 0)}
     group = GroupQueue(POLICY, Cursor(), retries)
-    assert group.take(1, 4, 5, 0) == [Grant(0, 2, 2), Grant(2, 3, 3), Grant(4, 5, 3)]
+    assert group.take(1, 4, 5, instant(0)) == [Grant(0, 2, 2), Grant(2, 3, 3), Grant(4, 5, 3)]
 
 
 @pytest.mark.slow
 def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark():
     group = queue()
-    group.take(1, 20_000, 20_000, 0)
+    group.take(1, 20_000, 20_000, instant(0))
     for position in [*range(1, 20_000, 2), *range(0, 20_000, 2)]:
         assert group.ack(position, position + 1) == [(position, position + 1)]
         group.commit(position, position + 1)
@@ -376,20 +386,20 @@ def test_many_leases_are_taken_back_in_steps_and_keep_their_order(crashed):
     group = queue()
     count = 3 * RELEASE_STEP
     for position in range(2 * count):
-        group.take(1 + position % 2, 1, 9999, 0)
+        group.take(1 + position % 2, 1, 9999, instant(0))
     assert group.crash(1, 0, 0.0) == [] if crashed else group.release(1, 0)
     assert group.ack(2 * count - 2, 2 * count - 1)
     for left in (2 * RELEASE_STEP - 1, RELEASE_STEP - 1):
         assert group.in_flight(1) == left
-        assert group.next_event_ms() == 0
-        assert not group.has_work(9999, 0)
-        assert group.take(3, 1, 9999, 0) == []
-        assert group.expire(0, 0.0) == []
+        assert group.next_event_ms(instant(0)) == 0
+        assert not group.has_work(9999, instant(0))
+        assert group.take(3, 1, 9999, instant(0)) == []
+        assert group.expire(instant(0), 0.0) == []
     assert group.in_flight(1) == 0
     assert group.in_flight(2) == count
-    assert group.next_event_ms() == 0
+    assert group.next_event_ms(instant(0)) == 0
     again = [Grant(position, position + 1, 2) for position in range(0, 2 * count - 2, 2)]
-    assert group.take(3, count, 9999, 0) == [*again, Grant(2 * count, 2 * count + 1, 1)]
+    assert group.take(3, count, 9999, instant(0)) == [*again, Grant(2 * count, 2 * count + 1, 1)]
     assert bool(group.suspects) == crashed
 
 
@@ -399,18 +409,18 @@ def test_a_crash_reports_its_failure_at_once_behind_many_leases():
     group.suspects.escalate(last, last + 1)
     group.suspects.escalate(last, last + 1)
     for _ in range(last + 1):
-        group.take(1, 1, 9999, 0)
+        group.take(1, 1, 9999, instant(0))
     assert [failure.position for failure in group.crash(1, 0, 0.0)] == [last]
 
 
 def test_many_leases_expire_in_steps():
     group = queue()
     count = 3 * EXPIRE_STEP
-    while group.take(1, 256, count, 0):
+    while group.take(1, 256, count, instant(0)):
         pass
     steps = []
-    while group.next_event_ms() == 10:
-        steps.append([failure.position for failure in group.expire(10, 0.0)])
+    while group.next_event_ms(instant(0)) == 10:
+        steps.append([failure.position for failure in group.expire(instant(10), 0.0)])
     assert max(map(len, steps)) <= EXPIRE_STEP
     assert [position for step in steps for position in step] == list(range(count))
 
@@ -418,17 +428,17 @@ def test_many_leases_expire_in_steps():
 def test_many_retries_become_due_in_steps_and_in_order():
     group = queue()
     count = 100_000
-    group.take(1, count, count, 0)
+    group.take(1, count, count, instant(0))
     group.release(1, 5)
-    assert group.take(2, 10, count, 5) == [Grant(0, 10, 2)]
-    assert group.next_event_ms() == 5
-    assert group.has_work(count, 5)
-    assert group.next_event_ms() == 15
+    assert group.take(2, 10, count, instant(5)) == [Grant(0, 10, 2)]
+    assert group.next_event_ms(instant(0)) == 5
+    assert group.has_work(count, instant(5))
+    assert group.next_event_ms(instant(0)) == 15
 
 
 def test_an_event_stays_given_up_until_its_dead_letter_is_committed() -> None:
     group = queue()
-    group.take(1, 2, 2, 0)
+    group.take(1, 2, 2, instant(0))
     group.fail(0, 1, 1, 1, now_ms=0, unit=0.0, final=True)
     group.ack(0, 2)
     assert group.is_parked(0) is False
@@ -436,3 +446,12 @@ def test_an_event_stays_given_up_until_its_dead_letter_is_committed() -> None:
     assert group.is_given_up(1) is False
     group.commit(0, 2)
     assert not group.is_given_up(0)
+
+
+@pytest.mark.parametrize("wall_ms", [-(10**9), 10**9])
+def test_a_lease_ends_by_the_monotonic_clock_alone(wall_ms):
+    group = GroupQueue(RetryPolicy(ack_timeout_ms=10), Cursor(0))
+    group.take(1, 1, 1, instant(0))
+    assert group.expire(Instant(wall_ms, monotonic(9)), 0.0) == []
+    assert group.next_event_ms(Instant(wall_ms, monotonic(9))) == wall_ms + 1
+    assert len(group.expire(Instant(wall_ms, monotonic(10)), 0.0)) == 1

@@ -8,6 +8,7 @@ import pytest
 from chronosdb.sched import (
     Cursor,
     FairQueue,
+    Instant,
     KeyLimits,
     Lease,
     Retry,
@@ -18,6 +19,7 @@ from chronosdb.sched import (
     look_ahead,
     pacer,
 )
+from tests.sched.clocks import instant, monotonic
 from tests.sched.test_fair import positions, read
 from tests.support.soak import soak_after
 
@@ -32,18 +34,18 @@ def limited_queue(queue=None, **limits):
 
 def send(queue, keys, now_ms=0):
     read(queue, keys, now_ms)
-    return positions(queue.take(1, 10_000, len(keys), now_ms, buffered=True))
+    return positions(queue.take(1, 10_000, len(keys), instant(now_ms), buffered=True))
 
 
 def claim(queue, position, now_ms):
-    return bool(queue.claim(position, position + 1, 1, 1, now_ms))
+    return bool(queue.claim(position, position + 1, 1, 1, instant(now_ms)))
 
 
 def take(queue, keys, now_ms=0):
     """Send and start events."""
     sent = send(queue, keys, now_ms)
     for position in sent:
-        queue.started(position, position + 1, 1, 1, now_ms)
+        queue.started(position, position + 1, 1, 1, monotonic(now_ms))
     return sent
 
 
@@ -77,7 +79,7 @@ class Walk:
 
     def take(self):
         read(self.queue, self.keys, most=self.rng.randint(1, 4))
-        grants = self.queue.take(1, self.rng.randint(1, 5), len(self.keys), 0)
+        grants = self.queue.take(1, self.rng.randint(1, 5), len(self.keys), instant(0))
         assert bool(grants) == bool(self.allowed())
         sent = positions(grants)[: self.rng.randint(0, 5)]
         self.queue.undo_take(grants, len(sent), 0)
@@ -130,7 +132,7 @@ def test_keys_share_the_reads_of_their_tails(monkeypatch):
     reread = 0
     while queue.lag(len(keys)):
         reread += read(queue, keys)
-        finish(queue, queue.take(1, 1, len(keys), 0)[0].start)
+        finish(queue, queue.take(1, 1, len(keys), instant(0))[0].start)
     assert reread < 3 * len(keys)
 
 
@@ -143,7 +145,7 @@ def test_a_key_gets_its_rate_even_if_timers_are_late(rate):
         count += len(take(queue, keys, now_ms))
         read(queue, keys, now_ms)
         assert count <= 1 + rate * (now_ms + 100) / 1000
-        now_ms = queue.next_event_ms() + 9
+        now_ms = queue.next_event_ms(instant(0)) + 9
     assert count >= 10 * rate
 
 
@@ -151,7 +153,7 @@ def test_an_event_that_was_not_sent_uses_no_rate():
     queue = limited_queue(rate=1)
     keys = [b"a", b"b", b"a", b"b"]
     read(queue, keys)
-    queue.undo_take(queue.take(1, 9, 4, 0), 1, 0)
+    queue.undo_take(queue.take(1, 9, 4, instant(0)), 1, 0)
     assert take(queue, keys) == [1]
 
 
@@ -216,23 +218,23 @@ def test_a_first_limit_counts_the_leases_whose_keys_were_not_kept(monkeypatch):
     queue = limited_queue()
     keys = [b"a", b"a", b"b"]
     read(queue, keys)
-    queue.take(1, 1, 3, 0)
+    queue.take(1, 1, 3, instant(0))
     assert take(limited_queue(queue, concurrency=1), keys) == [2]
 
 
 def test_a_key_without_events_has_no_timer():
     queue = limited_queue(rate=1)
     finish(queue, *take(queue, [b"a"]))
-    assert queue.next_event_ms() is None
+    assert queue.next_event_ms(instant(0)) is None
 
 
-def test_a_clock_that_steps_back_does_not_lengthen_a_wait():
+@pytest.mark.parametrize("wall_ms", [0, 10**9])
+def test_a_step_of_the_wall_clock_does_not_change_a_wait(wall_ms):
     queue = limited_queue(rate=1)
-    keys = [b"a", b"a"]
-    take(queue, keys, 50_000)
-    queue.set_back(50_000, 0)
-    assert take(queue, keys, 999) == []
-    assert take(queue, keys, 1000) == [1]
+    take(queue, [b"a", b"a"], 50_000)
+    assert not queue.has_work(2, Instant(wall_ms, monotonic(50_999)))
+    assert queue.next_event_ms(Instant(wall_ms, monotonic(50_999))) == wall_ms + 1
+    assert queue.has_work(2, Instant(wall_ms, monotonic(51_000)))
 
 
 def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
@@ -240,7 +242,7 @@ def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
     queue = limited_queue(rate=1)
     keys = [b"a", b"b", b"c"]
     take(queue, keys)
-    assert [queue.is_at_limit(key, 0) for key in keys] == [False, True, True]
+    assert [queue.is_at_limit(key, monotonic(0)) for key in keys] == [False, True, True]
 
 
 def test_a_lease_of_a_former_leader_counts():

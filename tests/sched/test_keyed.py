@@ -6,6 +6,7 @@ import pytest
 
 from chronosdb.sched import Cursor, KeyedQueue, RetryPolicy, keyed
 from chronosdb.testing.random_source import Random
+from tests.sched.clocks import instant
 
 POLICY = RetryPolicy(ack_timeout_ms=50, max_attempts=3, backoff_ms=5, backoff_max_ms=5)
 
@@ -14,7 +15,7 @@ def take(queue, keys, member=1, now_ms=0, limit=10_000, *, buffered=False) -> di
     """Supply the wanted keys; return the attempt number of each position that is then leased."""
     while run := queue.keys_wanted(0, len(keys)):
         queue.add_keys(run[0], keys[slice(*run)])
-    grants = queue.take(member, limit, len(keys), now_ms, buffered=buffered)
+    grants = queue.take(member, limit, len(keys), instant(now_ms), buffered=buffered)
     return {position: g.attempt for g in grants for position in range(g.start, g.stop)}
 
 
@@ -40,14 +41,14 @@ def test_a_key_is_blocked_until_the_ack_is_durable():
         lambda queue: queue.fail(0, 1, 2, 2, now_ms=60, unit=0),
         lambda queue: queue.release(2, 60),
         lambda queue: queue.crash(2, 60, 0),
-        lambda queue: queue.expire(110, 0),
+        lambda queue: queue.expire(instant(110), 0),
     ],
 )
 def test_a_late_ack_leaves_the_key_blocked_until_the_redelivery_ends(finish):
     queue = KeyedQueue(POLICY, Cursor())
     keys = [b"a", b"a"]
     take(queue, keys)
-    queue.expire(50, 0)
+    queue.expire(instant(50), 0)
     assert take(queue, keys, 2, 60) == {0: 2}
     settle(queue, 0, member=1)
     assert take(queue, keys, 1, 60) == {}
@@ -77,7 +78,7 @@ def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
     for now_ms in range(0, 10_000, 5):
         member = r.randint(1, 3)
         choice = r.random()
-        queue.expire(now_ms, 0)
+        queue.expire(instant(now_ms), 0)
         for position, attempt in take(queue, keys, member, now_ms, 3, buffered=member > 1).items():
             earlier = [p for p in range(position) if keys[p] and keys[p] == keys[position]]
             assert all(map(cursor.is_settled, earlier))
@@ -107,7 +108,7 @@ def test_a_transaction_that_overlaps_a_late_ack_blocks_no_key():
     queue = KeyedQueue(POLICY, Cursor())
     keys = [b"a", b"b", b"a", b"b"]
     take(queue, keys)
-    queue.expire(50, 0)
+    queue.expire(instant(50), 0)
     take(queue, keys, 2, 60)
     [late] = queue.ack(0, 2, member=1)
     queue.ack(0, 1)  # Member 2's transaction was already being written.

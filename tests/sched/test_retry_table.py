@@ -16,6 +16,7 @@ from chronosdb.sched import (
     RetryTable,
     retry_table,
 )
+from tests.sched.clocks import instant
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -68,4 +69,4 @@ def test_a_group_opened_with_a_million_retries_takes_21_bytes_for_each():
     finally:
         tracemalloc.stop()
     assert nbytes < 21 * len(rows)
-    assert queue.take(1, 1, 2_000_000, now_ms=0) == [Grant(1_000_000, 1_000_001, 1)]
+    assert queue.take(1, 1, 2_000_000, instant(0)) == [Grant(1_000_000, 1_000_001, 1)]

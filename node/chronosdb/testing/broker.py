@@ -164,6 +164,8 @@ class Broker:
         """
         self._latest_ms = max(self._latest_ms, self.now_ms)
         self._machine.wall.offset_ms += round(seconds * 1000)
+        for stepped in self._clock.on_step:
+            stepped()
         self._clock.wake()
 
     async def crash(self) -> None:

@@ -46,6 +46,12 @@ class LeapingClock(Clock):
         #: Invariant: holds the deadline of every task that waits for a wall-clock time.
         self._until_ms: dict[Signal, int] = {}
         self._chores: set[Signal] = set()
+        #: Time that a test has skipped without advancing trio's clock. It counts as having passed.
+        self.skipped_ms = 0
+
+    @override
+    def monotonic_ms(self) -> int:
+        return super().monotonic_ms() + self.skipped_ms
 
     @override
     def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:

@@ -217,6 +217,7 @@ class LocalNode:
             self._keep_leases(when_ms)
             stop_ms = min(when_ms, clock.next_ms(chores=False) or when_ms)
             self._traveller.shift(dt.timedelta(milliseconds=stop_ms - now_ms))
+            clock.skipped_ms += stop_ms - now_ms
             clock.wake()
 
     async def _until_handled(self, topic: str, timeout_s: float) -> None:
@@ -233,10 +234,11 @@ class LocalNode:
 
     def _keep_leases(self, when_ms: int) -> None:
         """Let the present leases last beyond `when_ms`, because handlers work in real time."""
+        end_ms = self._machine.clock.instant().to_monotonic(when_ms)
         for partition in self._machine.partitions():
             for name in partition.groups:
                 if (queue := partition.queue(name)) is not None:
-                    until_ms = when_ms + queue.policy.ack_timeout_ms
+                    until_ms = end_ms + queue.policy.ack_timeout_ms
                     for start, stop, lease in queue.next_leases(0, sys.maxsize):
                         queue.extend(start, stop, lease.member, lease.attempt, until_ms)
 

@@ -10,6 +10,7 @@ from chronosdb.sched.cursor import Cursor
 from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceError, SchedError
 from chronosdb.sched.fair import FairQueue
 from chronosdb.sched.group import Failure, Grant, GroupQueue
+from chronosdb.sched.instant import Instant
 from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
 from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable, Stage
@@ -36,6 +37,7 @@ __all__ = [
     "FairQueue",
     "Grant",
     "GroupQueue",
+    "Instant",
     "KeyLimiter",
     "KeyLimits",
     "KeyedQueue",

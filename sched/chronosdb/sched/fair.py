@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.group import Failure
+    from chronosdb.sched.instant import Instant
     from chronosdb.sched.lease import Piece
     from chronosdb.sched.retry import RetryPolicy
     from chronosdb.sched.retry_table import Retry, RetryRows
@@ -120,25 +121,27 @@ class FairQueue(LookAheadQueue):
             self.limiter = None
         self._leases.on_end = None if self.limiter is None else self.limiter.end
 
-    def is_at_limit(self, key: bytes | None, now_ms: int) -> bool:
+    def is_at_limit(self, key: bytes | None, monotonic_ms: int) -> bool:
         """Tell whether a key's limits allow it no delivery now."""
-        return self.limiter is not None and not self.limiter.allows(shortened(key or b""), now_ms)
+        return self.limiter is not None and not self.limiter.allows(
+            shortened(key or b""), monotonic_ms
+        )
 
-    def begin(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+    def begin(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> None:
         """Charge events that a consumer asks to start to their keys, or else put them back."""
         if self.limiter is not None:
             for position in self._unstarted(self.limiter, start, stop, member, attempt):
-                if self.limiter.may_start(position, now_ms):
-                    self.limiter.start(position, now_ms)
+                if self.limiter.may_start(position, now.monotonic_ms):
+                    self.limiter.start(position, now.monotonic_ms)
                 else:
-                    self.put_back(position, position + 1, member, attempt, now_ms)
+                    self.put_back(position, position + 1, member, attempt, now.wall_ms)
                     self.wake()
 
-    def started(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+    def started(self, start: int, stop: int, member: int, attempt: int, monotonic_ms: int) -> None:
         """Charge events that a consumer has started without asking to their keys."""
         if self.limiter is not None:
             for position in self._unstarted(self.limiter, start, stop, member, attempt):
-                self.limiter.start(position, now_ms)
+                self.limiter.start(position, monotonic_ms)
 
     def _unstarted(
         self, limiter: KeyLimiter, start: int, stop: int, member: int, attempt: int
@@ -281,7 +284,7 @@ class FairQueue(LookAheadQueue):
         member: int,
         limit: int,
         end: int,
-        now_ms: int,
+        now: Instant,
         *,
         buffered: bool = False,
         lease_ms: int = 0,
@@ -290,13 +293,17 @@ class FairQueue(LookAheadQueue):
 
         Under a rate, the caller then reports each start with `begin` or `started`.
         """
-        if not self.has_work(end, now_ms):
+        if not self.has_work(end, now):
             return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
-        first = Lease(member, 1, now_ms + (lease_ms or self.policy.ack_timeout_ms), 0, stage)
+        first = Lease(
+            member, 1, now.monotonic_ms + (lease_ms or self.policy.ack_timeout_ms), 0, stage
+        )
         pieces: list[Piece] = []
         is_full = self.is_full
-        while limit > 0 and (turn := self._next_turn(now_ms, is_full)) and turn[1][0] < end:
+        while (
+            limit > 0 and (turn := self._next_turn(now.monotonic_ms, is_full)) and turn[1][0] < end
+        ):
             key, (start, stop) = turn
             if key in self._due and (retry := self._retries.due(start)) is not None:
                 self._retries.drop(start, stop)
@@ -308,7 +315,7 @@ class FairQueue(LookAheadQueue):
                 lease = first
                 self._reserve(start, stop)
             limit -= stop - start
-            self._use_turn(key, start, stop, now_ms)
+            self._use_turn(key, start, stop, now.monotonic_ms)
             if pieces and pieces[-1][1:] == (start, lease):
                 start = pieces.pop()[0]
             pieces.append((start, stop, lease))
@@ -316,19 +323,19 @@ class FairQueue(LookAheadQueue):
             self._leases.grant(*piece)
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
-    def has_work(self, end: int, now_ms: int) -> bool:
+    def has_work(self, end: int, now: Instant) -> bool:
         """Tell whether a key that is below its limits has a due retry or a new event."""
         if self._retries.count:
-            self._retries.has_due(end, now_ms)  # Lists them.
+            self._retries.has_due(end, now.wall_ms)  # Lists them.
         if self.limiter is not None:
-            self.limiter.end_sleeps(now_ms)
+            self.limiter.end_sleeps(now.monotonic_ms)
         if self._departures or self._has_uncounted_leases():
             return False
         if self._must_reorder:
             self._reorder()
         had_room = self._room()
         refills = self._lines.refills
-        turn = self._next_turn(now_ms, self.is_full)
+        turn = self._next_turn(now.monotonic_ms, self.is_full)
         if self._lines.refills > refills or (not had_room and self._room()):
             self.wake()
         return turn is not None and turn[1][0] < end
@@ -342,32 +349,21 @@ class FairQueue(LookAheadQueue):
             self._must_reorder = True
 
     def expire(
-        self, now_ms: int, unit: float, is_lost: Callable[[int], bool] | None = None
+        self, now: Instant, unit: float, is_lost: Callable[[int], bool] | None = None
     ) -> list[Failure]:
         """End the leases whose ack deadline has passed, and the waits for a rate that are over."""
         if self.limiter is not None:
-            self.limiter.end_sleeps(now_ms)
-        return super().expire(now_ms, unit, is_lost)
+            self.limiter.end_sleeps(now.monotonic_ms)
+        return super().expire(now, unit, is_lost)
 
-    def next_event_ms(self) -> int | None:
+    def next_event_ms(self, now: Instant) -> int | None:
         """Return when a lease expires, a retry becomes due, or a held key's rate frees it."""
-        own_ms = super().next_event_ms()
+        own_ms = super().next_event_ms(now)
         wake_ms = None if self.limiter is None else self.limiter.pacer.next_wake_ms()
-        if own_ms is None or wake_ms is None:
-            return wake_ms if own_ms is None else own_ms
-        return min(own_ms, wake_ms)
-
-    def set_forward(self, by_ms: int) -> None:
-        """Keep the time that is left of each lease and each key's wait, after the clock jumped."""
-        if self.limiter is not None:
-            self.limiter.pacer.set_back(-by_ms)
-        super().set_forward(by_ms)
-
-    def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
-        """Move all deadlines earlier after the clock jumped back; return the changed retries."""
-        if self.limiter is not None:
-            self.limiter.pacer.set_back(by_ms)
-        return super().set_back(by_ms, now_ms)
+        if wake_ms is None:
+            return own_ms
+        wake_ms = now.to_wall(wake_ms)
+        return wake_ms if own_ms is None else min(own_ms, wake_ms)
 
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
@@ -381,26 +377,26 @@ class FairQueue(LookAheadQueue):
             if self.limiter is not None:
                 self.limiter.forget(position, key)
 
-    def _next_turn(self, now_ms: int, retries_only: bool) -> tuple[bytes, Run] | None:
+    def _next_turn(self, monotonic_ms: int, retries_only: bool) -> tuple[bytes, Run] | None:
         """Return the next key with its events, and drop the keys before it from the turns."""
         while turns := self._turns if retries_only else self._passed or self._turns:
             key = next(iter(turns))
-            if (run := self._next_of(key, now_ms)) is not None:
+            if (run := self._next_of(key, monotonic_ms)) is not None:
                 if key in self._due or not retries_only:
                     return key, run
                 self._passed[key] = None
             del turns[key]
         return None
 
-    def _next_of(self, key: bytes, now_ms: int) -> Run | None:
+    def _next_of(self, key: bytes, monotonic_ms: int) -> Run | None:
         """Return the events that a key may be sent now. Hold the key if its limits forbid that."""
         if key in self._withheld_counts:
             return None
         run = self._first_retry(key) if key in self._due else None
         run = run or self._lines.first(key, self._ahead)
-        if run is None or self.limiter is None or self.limiter.allows(key, now_ms):
+        if run is None or self.limiter is None or self.limiter.allows(key, monotonic_ms):
             return run
-        self.limiter.hold(key, now_ms)
+        self.limiter.hold(key, monotonic_ms)
         return None
 
     def _first_retry(self, key: bytes) -> Run | None:
@@ -413,7 +409,7 @@ class FairQueue(LookAheadQueue):
         del self._due[key]
         return None
 
-    def _use_turn(self, key: bytes, start: int, stop: int, now_ms: int) -> None:
+    def _use_turn(self, key: bytes, start: int, stop: int, monotonic_ms: int) -> None:
         """Record that a key is sent some events, and move it to the back unless it has no more."""
         self._note_owner(start, stop, key)
         if key and self.limiter is not None:
@@ -427,7 +423,7 @@ class FairQueue(LookAheadQueue):
         if self._passed:
             self._passed.pop(key, None)
         self._turns.pop(key, None)
-        if self._next_of(key, now_ms) is not None:
+        if self._next_of(key, monotonic_ms) is not None:
             self._turns[key] = None
 
     def _reorder(self) -> None:

@@ -19,6 +19,9 @@ ATTEMPTS_MAX.
 Leases are not saved, so a queue that is built after a restart finds their events fresh or waiting.
 The caller can `withhold` those for a while, and `resume` the leases that consumers report.
 
+Leases end by the monotonic clock, and retries are due by the wall clock. A method that needs both
+takes an `Instant`. An argument named `now_ms` is the wall clock's time.
+
 No call ends more than a few hundred leases. `expire` continues where it stopped, also with the leases
 of a consumer that is gone, and `next_event_ms` asks for that call at once.
 """
@@ -40,6 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
+    from chronosdb.sched.instant import Instant
     from chronosdb.sched.retry import RetryPolicy
     from chronosdb.sched.runs import Run
 
@@ -281,7 +285,7 @@ class GroupQueue:
         member: int,
         limit: int,
         end: int,
-        now_ms: int,
+        now: Instant,
         *,
         buffered: bool = False,
         lease_ms: int = 0,
@@ -295,11 +299,11 @@ class GroupQueue:
         if self._departures:
             return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
-        deadline_ms = now_ms + (lease_ms or self.policy.ack_timeout_ms)
+        deadline_ms = now.monotonic_ms + (lease_ms or self.policy.ack_timeout_ms)
         fresh_end = 0 if self.is_full else end
         grants = []
         if self._retries.count:
-            retries = self._retries.take(limit, end, now_ms)
+            retries = self._retries.take(limit, end, now.wall_ms)
             limit -= len(retries)
             for start, stop, lease in _coalesced(
                 (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage))
@@ -415,7 +419,7 @@ class GroupQueue:
         return failures
 
     def expire(
-        self, now_ms: int, unit: float, is_lost: Callable[[int], bool] | None = None
+        self, now: Instant, unit: float, is_lost: Callable[[int], bool] | None = None
     ) -> list[Failure]:
         """End the leases whose ack deadline has passed, and return the failed deliveries.
 
@@ -425,18 +429,18 @@ class GroupQueue:
         connection broke, and it has not come back.
         """
         if self._departures:
-            return self._depart(next(iter(self._departures)), now_ms, unit)[1]
+            return self._depart(next(iter(self._departures)), now.wall_ms, unit)[1]
         failures: list[Failure] = []
-        for piece in self._leases.expired(now_ms, EXPIRE_STEP):
+        for piece in self._leases.expired(now.monotonic_ms, EXPIRE_STEP):
             if is_lost is not None and is_lost(piece[2].member):
-                failures += self._crashed(piece, now_ms, unit)
+                failures += self._crashed(piece, now.wall_ms, unit)
             elif self.present is not None and piece[2].member not in self.present:
-                self._take_back(piece, now_ms)
+                self._take_back(piece, now.wall_ms)
             elif piece[2].stage is Stage.STARTED:
                 self.suspects.clear(*piece[:2])
-                failures += self._failed(piece, now_ms, unit)
+                failures += self._failed(piece, now.wall_ms, unit)
             else:
-                failures += self._crashed(piece, now_ms, unit)
+                failures += self._crashed(piece, now.wall_ms, unit)
         return failures
 
     def crash(self, member: int, now_ms: int, unit: float) -> list[Failure]:
@@ -470,45 +474,38 @@ class GroupQueue:
         for piece in self._leases.reclaim(start, stop, member, attempt):
             self._returned(piece, now_ms, started=False)
 
-    def claim(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> list[Run]:
+    def claim(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> list[Run]:
         """Let a consumer start the events numbered `[start, stop)`, and restart their ack timeout.
 
         Returns the ranges that the consumer still holds and had not claimed before.
         """
-        self.begin(start, stop, member, attempt, now_ms)
-        return self._leases.claim(start, stop, member, attempt, now_ms + self.policy.ack_timeout_ms)
+        self.begin(start, stop, member, attempt, now)
+        deadline_ms = now.monotonic_ms + self.policy.ack_timeout_ms
+        return self._leases.claim(start, stop, member, attempt, deadline_ms)
 
-    def begin(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+    def begin(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> None:
         """Note that a consumer asks to start events. Only a key's rate can end their leases then."""
 
-    def started(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+    def started(self, start: int, stop: int, member: int, attempt: int, monotonic_ms: int) -> None:
         """Note that a consumer has started events without asking. Only a key's rate counts that."""
 
     def watch_members(self, callback: Callable[[int], None] | None) -> None:
         """Have `callback` called with a consumer whenever one of its leases has ended."""
         self._leases.on_member_freed = callback
 
-    def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
-        """Move lease and retry deadlines earlier after the system clock jumped back by `by_ms`.
+    def set_retries_back(self, by_ms: int, now_ms: int) -> RetryRows:
+        """Move retries earlier after the wall clock jumped back by `by_ms`.
 
-        Only deadlines that are now further away than the retry policy allows are moved. Returns the
+        Only retries that are now further away than the retry policy allows are moved. Returns the
         rescheduled retries, for the caller to save.
         """
-        self._leases.set_back(by_ms, now_ms + self.policy.ack_timeout_ms)
         # After a step of years, long delays set by the correct clock can be told apart and kept.
         wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
-    def set_forward(self, by_ms: int) -> None:
-        """Keep the time that each lease has left, after the system clock jumped forward.
-
-        Retries are due at a time of day, as events are, so they do not move.
-        """
-        self._leases.set_forward(by_ms)
-
-    def allow_renewals(self, now_ms: int) -> None:
+    def allow_renewals(self, monotonic_ms: int) -> None:
         """Give all leases time to be renewed, after a period in which none could be."""
-        self._leases.postpone(now_ms + self.policy.ack_timeout_ms // 2)
+        self._leases.postpone(monotonic_ms + self.policy.ack_timeout_ms // 2)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
         """End the leases of a consumer that left, and queue its events for immediate redelivery.
@@ -531,8 +528,8 @@ class GroupQueue:
     ) -> int:
         """Postpone a consumer's ack deadline for the events numbered `[start, stop)`.
 
-        `started` reports that a handler has them. Returns how many of these events are still leased
-        to the consumer.
+        `deadline_ms` is on the monotonic clock. `started` reports that a handler has the events.
+        Returns how many of them are still leased to the consumer.
         """
         return self._leases.extend(start, stop, member, attempt, deadline_ms, started=started)
 
@@ -540,8 +537,8 @@ class GroupQueue:
         """Count the events that are leased to the consumer `member` and await its ack."""
         return self._leases.in_flight(member)
 
-    def next_event_ms(self) -> int | None:
-        """Return when the next lease expires or the next retry becomes due.
+    def next_event_ms(self, now: Instant) -> int | None:
+        """Return the wall-clock time at which the next lease expires or retry becomes due.
 
         Retries already found to be due are ignored. Otherwise the caller would keep waking up while
         its consumers are too busy to accept them.
@@ -550,13 +547,14 @@ class GroupQueue:
             return 0
         lease_ms = self._leases.next_deadline_ms()
         retry_ms = self._retries.next_due_ms() if self._retries.count else None
-        if lease_ms is None or retry_ms is None:
-            return retry_ms if lease_ms is None else lease_ms
-        return min(lease_ms, retry_ms)
+        if lease_ms is None:
+            return retry_ms
+        lease_ms = now.to_wall(lease_ms)
+        return lease_ms if retry_ms is None else min(lease_ms, retry_ms)
 
-    def has_work(self, end: int, now_ms: int) -> bool:
+    def has_work(self, end: int, now: Instant) -> bool:
         """Tell whether a due retry or a new event is ready to be delivered."""
-        if self._retries.count and self._retries.has_due(end, now_ms):
+        if self._retries.count and self._retries.has_due(end, now.wall_ms):
             return not self._departures
         return self._has_fresh(end) and not self.is_full and not self._departures
 

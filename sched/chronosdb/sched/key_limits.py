@@ -2,6 +2,7 @@
 
 A rate counts starts, and not deliveries. Until an event starts, it only *reserves* a start, so that
 its key is sent no more than could start at once. An event that is never started has used nothing.
+All times here are on the monotonic clock.
 """
 
 from __future__ import annotations

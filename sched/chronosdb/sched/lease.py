@@ -4,7 +4,8 @@ Events are identified by *position*, their number in firing order. One entry cov
 consecutive events, until part of the batch is acked.
 
 Leases are also indexed by deadline. To keep acks cheap, an ack only lowers a counter in that index.
-The expired leases are looked up once, when the deadline passes.
+The expired leases are looked up once, when the deadline passes. All times here are on the monotonic
+clock.
 """
 
 from __future__ import annotations
@@ -201,21 +202,6 @@ class LeaseTable:
         for piece in buffered:
             self._advance(piece, deadline_ms, Stage.CLAIMED)
         return [piece[:2] for piece in buffered]
-
-    def set_back(self, by_ms: int, latest_ms: int) -> None:
-        """Move lease deadlines `by_ms` earlier, after the system clock jumped back.
-
-        Deadlines at or before `latest_ms` are unchanged.
-        """
-        for piece in [piece for piece in self._leases if piece[2].deadline_ms > latest_ms]:
-            lease = piece[2]
-            earlier = lease._replace(deadline_ms=lease.deadline_ms - by_ms)
-            self._replace(piece, earlier)
-
-    def set_forward(self, by_ms: int) -> None:
-        """Move all lease deadlines `by_ms` later, after the system clock jumped forward."""
-        for piece in list(self._leases):
-            self._advance(piece, piece[2].deadline_ms + by_ms, piece[2].stage)
 
     def postpone(self, deadline_ms: int) -> None:
         """Let no lease end before `deadline_ms`."""

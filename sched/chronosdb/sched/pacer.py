@@ -1,4 +1,4 @@
-"""The rate of each key of a fair group."""
+"""The rate of each key of a fair group. All times here are on the monotonic clock."""
 
 from __future__ import annotations
 
@@ -94,10 +94,6 @@ class Pacer:
     def next_wake_ms(self) -> int | None:
         """Return when the next sleep is over."""
         return math.ceil(self._timers[0][0]) - self._shift_ms if self._timers else None
-
-    def set_back(self, by_ms: int) -> None:
-        """Keep the remaining waits as they are, after the clock jumped back."""
-        self._shift_ms += by_ms
 
     def last_starts(self, now_ms: int, limit: int) -> list[tuple[bytes, int]]:
         """Return up to `limit` keys that have to wait, with their last starts. The latest is last."""

@@ -47,7 +47,7 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
     leader.open_group("g", RetryPolicy(ack_timeout_ms=5000))
     request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
     sent: list[object] = []
-    member = Subscription(1, request, "test", sent.append, lambda: True)
+    member = Subscription(1, request, "test", sent.append, lambda: True, monotonic_ms=lambda: 0)
     leader.set_members("g", Pool([member]), joined=True)
     await publish(leader, "one")
     await trio.sleep(1)

@@ -33,6 +33,7 @@ from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.stats import Stats
 from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.schedules.schedules import Schedules
 
 
@@ -50,6 +51,7 @@ class Administration:
 class Backend:
     """The components shared by all sessions of a node. Front ends must not use them directly."""
 
+    clock: Clock
     broker: Broker
     metadata: Metadata
     transactions: Transactions

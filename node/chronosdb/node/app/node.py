@@ -444,6 +444,7 @@ class Node:
         stories = Stories(broker, consumers, env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
         return Backend(
+            clock=env.clock,
             broker=broker,
             metadata=metadata,
             transactions=Transactions(broker, locator, Superseder(withdrawer), env.clock.now_ms),
@@ -459,7 +460,7 @@ class Node:
             restorer=Restorer(broker, metadata, locator),
             eraser=Eraser(broker, fanout, withdrawer),
             puller=Puller(broker, metadata, fanout, env.random, self._output),
-            pull_server=PullServer(broker, consumers, fanout, mode.may_lead),
+            pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),

@@ -244,7 +244,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
             expires_ms = batch.expires(i)
             if not source.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
-            elif expires_ms is not None and expires_ms <= group.host.clock_ms():
+            elif expires_ms is not None and expires_ms <= group.host.clock.now_ms():
                 source.expire(group, [run], expires_ms)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None

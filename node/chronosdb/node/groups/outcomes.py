@@ -14,7 +14,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
-from chronosdb.sched import FairQueue, RetryRows
+from chronosdb.sched import FairQueue, Instant, RetryRows
 from chronosdb.wal import OutOfRange
 from chronosdb.wire.choices import OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
@@ -86,10 +86,10 @@ class MarkReader:
 class OutcomeReader:
     """Reads outcomes in one partition, for one request."""
 
-    def __init__(self, leader: Partition, holders: Holders, now_ms: int) -> None:
+    def __init__(self, leader: Partition, holders: Holders, now: Instant) -> None:
         self._leader = leader
         self._holders = holders
-        self._now_ms = now_ms
+        self._now = now
 
     def outcome(
         self,
@@ -109,11 +109,16 @@ class OutcomeReader:
         if state is not None:
             return GroupOutcome(group, cast("OutcomeState", state))
         outcome = self._unsettled(group, position)
-        if outcome.state != "running" and expires_ms is not None and expires_ms <= self._now_ms:
+        if (
+            outcome.state != "running"
+            and expires_ms is not None
+            and expires_ms <= self._now.wall_ms
+        ):
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
         if isinstance(queue, FairQueue) and outcome.state != "running":
             is_queued = not queue.leases(position, position + 1)
-            return replace(outcome, key_limited=is_queued and queue.is_at_limit(key, self._now_ms))
+            is_limited = is_queued and queue.is_at_limit(key, self._now.monotonic_ms)
+            return replace(outcome, key_limited=is_limited)
         return outcome
 
     async def failures(self, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
@@ -150,7 +155,7 @@ class OutcomeReader:
                 return GroupOutcome(group, "running", lease.attempt, worker=worker)
             if lease.attempt == 1:
                 return GroupOutcome(group, "waiting", worker=worker)
-            return GroupOutcome(group, "retrying", lease.attempt, self._now_ms, worker)
+            return GroupOutcome(group, "retrying", lease.attempt, self._now.wall_ms, worker)
         if queue is not None and not queue.is_open(position, position + 1):
             return GroupOutcome(group, "running")  # Its ack is not committed yet.
         for found, attempt, due_ms, _ in next_retries(self._leader, group, position, 1).tolist():

@@ -6,6 +6,7 @@ cooperative client, the timeout stands for a crash, to which the rules in `sched
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -35,8 +36,12 @@ _FORMER_HOLDER: Final = 0
 class PullMember:
     """A subscription that has credit only while a pull takes events."""
 
-    def __init__(self, member_id: int, request: m.Subscribe) -> None:
-        self.subscription = PullSubscription(member_id, request, self._receive, self._offered)
+    def __init__(
+        self, member_id: int, request: m.Subscribe, monotonic_ms: Callable[[], int]
+    ) -> None:
+        self.subscription = PullSubscription(
+            member_id, request, self._receive, self._offered, monotonic_ms
+        )
         #: The number of requests that are using the member, and when the last one ended.
         self.users = 0
         self.used_s = trio.current_time()

@@ -17,6 +17,7 @@ from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, PullMode, SettleLeases
+from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire import messages as m
@@ -33,8 +34,14 @@ class PullServer:
     """Serves `Pull` and `SettleLeases` for the partitions that this node leads."""
 
     def __init__(
-        self, broker: Broker, consumers: Consumers, fanout: Fanout, has_lease: Callable[[], bool]
+        self,
+        clock: Clock,
+        broker: Broker,
+        consumers: Consumers,
+        fanout: Fanout,
+        has_lease: Callable[[], bool],
     ) -> None:
+        self._clock = clock
         self._has_lease = has_lease
         self._broker = broker
         self._consumers = consumers
@@ -89,7 +96,9 @@ class PullServer:
             if member is None or member.subscription.gone or not member.subscription.joined:
                 await self._broker.lookup(partial(self._broker.topic, key[0]))
                 request = m.Subscribe(NO_REQUEST, 0, *key, mode, start, 0, _MEMBER)
-                member = PullMember(self._consumers.next_member_id(), request)
+                member = PullMember(
+                    self._consumers.next_member_id(), request, self._clock.monotonic_ms
+                )
                 await self._consumers.join(member.subscription, lambda _error: None)
                 self._members[key] = member
                 self._joined.set()

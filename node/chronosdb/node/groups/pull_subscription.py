@@ -30,8 +30,9 @@ class PullSubscription(Subscription):
         request: m.Subscribe,
         send: Callable[[m.Message], None],
         has_capacity: Callable[[], bool],
+        monotonic_ms: Callable[[], int],
     ) -> None:
-        super().__init__(member_id, request, "http", send, has_capacity)
+        super().__init__(member_id, request, "http", send, has_capacity, monotonic_ms=monotonic_ms)
         self.entry = PULLERS
         self.is_polled = True
         #: The process whose pull is taking events.

@@ -91,7 +91,7 @@ class Stories:
             trails[name] = await self._trail(leader, name, firing.position, key, marks)
             holders.add(name, _positions(trails[name].positions[-1:]))
         await holders.inquire()
-        reader = OutcomeReader(leader, holders, self._clock.now_ms())
+        reader = OutcomeReader(leader, holders, self._clock.instant())
         told = []
         for n, (name, (positions, letter_state)) in enumerate(trails.items()):
             await _pause(n)
@@ -166,7 +166,7 @@ class Stories:
         due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
         holders.add(group, wanted)
         await holders.inquire()
-        reader = OutcomeReader(leader, holders, self._clock.now_ms())
+        reader = OutcomeReader(leader, holders, self._clock.instant())
         events = [(page, i) for page in pages for i in range(page.batch.count)]
         rows = []
         told = []

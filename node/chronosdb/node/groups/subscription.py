@@ -50,6 +50,7 @@ class Subscription(Member):
         send: Callable[[Deliver | Reclaim | Inquire | AskLeases | TakenBack | Closing], None],
         has_capacity: Callable[[], bool],
         *,
+        monotonic_ms: Callable[[], int],
         output: Budget | None = None,
         on_ack_timeout: Callable[[], None] | None = None,
     ) -> None:
@@ -91,6 +92,7 @@ class Subscription(Member):
         self._is_taking_back = False
         #: When the client was last heard, if it has been found to be silent since.
         self.silent_since_s: float | None = None
+        self._monotonic_ms = monotonic_ms
         self._send = send
         self._has_capacity = has_capacity
         self._output = output or Budget()
@@ -107,7 +109,7 @@ class Subscription(Member):
         """Record that the member is in its group from now on."""
         self.joined = True
         if self._holds_nothing:
-            self.empty_at_ms = _now_ms()
+            self.empty_at_ms = self._monotonic_ms()
 
     @override
     def holder(self, partition: int, position: int) -> WorkerInfo:
@@ -120,7 +122,7 @@ class Subscription(Member):
             return 0
         capacity = self.credits
         if self.slots is not None and self.slots.is_enforced:
-            capacity = min(capacity, self.slots.room(_now_ms(), is_idle=self.idle))
+            capacity = min(capacity, self.slots.room(self._monotonic_ms(), is_idle=self.idle))
         if self._output.used > self._output.tight:
             return min(capacity, self._few or 1)
         return capacity
@@ -140,7 +142,7 @@ class Subscription(Member):
         self._bytes -= (nbytes := len(message.batch))
         self._few = _SMALL_FRAME_BYTES * count // nbytes
         if self.idle and self.slots is not None:
-            self.slots.begin_delivery(_now_ms())
+            self.slots.begin_delivery(self._monotonic_ms())
         if self._unstarted is not None:
             self._unstarted.add(message, count)
         self.idle = False
@@ -239,7 +241,3 @@ def _slots(request: Subscribe) -> Slots | None:
     if request.slots is None and request.cooperative and request.stall_ms:
         return Slots(_ASSUMED_SLOTS)
     return Slots(request.slots) if request.slots else None
-
-
-def _now_ms() -> float:
-    return trio.current_time() * 1000

@@ -23,6 +23,7 @@ from chronosdb.node.runtime.driver import Turn, current_driver
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
+from chronosdb.sched import Instant
 
 _CHECK_EVERY_S: Final = 0.5
 _VOTES_POLL_S: Final = 0.02
@@ -99,11 +100,6 @@ class Clock:
         wall_ns = self._wall_ns()  # This repeats `_now_ns`, to save the hottest path a call.
         start_ns, stop_ns = self._unchecked
         return (wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()) // 1_000_000
-
-    @property
-    def skipped_ms(self) -> int:
-        """How far the time has jumped forward in all, as of the last reading."""
-        return 0 if self.keeper is None else self.keeper.skipped_ms
 
     def known_ms(self) -> int | None:
         """Return the node's time, or None while it may not be acted on."""
@@ -190,7 +186,12 @@ class Clock:
 
     def monotonic_ms(self) -> int:
         """Return milliseconds on the monotonic clock, which clock steps do not affect."""
-        return int(self.now_s() * 1000)
+        # The fraction keeps a virtual time from reading as the millisecond before it.
+        return int(self.now_s() * 1000 + 0.0005)
+
+    def instant(self) -> Instant:
+        """Read the node's time and the monotonic clock."""
+        return Instant(self.now_ms(), self.monotonic_ms())
 
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
         """Wait until `signal` is set or the wall clock reaches `until_ms`.

@@ -104,9 +104,6 @@ class Timekeeper:
         self.undone: Move | None = None
         #: Grows with each step and each move, and when a move becomes trusted.
         self.changes = 0
-        #: The sum of the node time's jumps forward since it became known. No real time passed in
-        #: them.
-        self.skipped_ms = 0
         self.observe(steady_ms, offset_ms)
 
     @property
@@ -281,8 +278,6 @@ class Timekeeper:
         self.offset_ms = offset_ms
         if self.is_known:
             self.changes += 1
-            if by_ms > self.options.max_skew_ms:
-                self.skipped_ms += by_ms
             self._note_move(by_ms)
             return
         self.is_known = True

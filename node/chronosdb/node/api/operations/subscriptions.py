@@ -100,6 +100,7 @@ class SubscriptionOperations(BaseSession):
             client,
             sink.send,
             sink.has_capacity,
+            monotonic_ms=self._backend.clock.monotonic_ms,
             output=self.output,
             on_ack_timeout=sink.review_silence,
         )

@@ -42,6 +42,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     FairQueue,
     GroupQueue,
+    Instant,
     KeyedQueue,
     KeyLimits,
     LookAheadQueue,
@@ -53,7 +54,7 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 
 #: How long a reader outside any group is expected back; at least its longest poll.
 _READER_S: Final = 60.0
-#: Smaller backward steps of the clock do not adjust leases and retries.
+#: Smaller backward steps of the clock do not move retries.
 _STEP_MS: Final = 1000
 #: The agenda can end its turn after this many groups.
 _GROUPS_PER_CALL: Final = 16
@@ -156,8 +157,6 @@ class Dispatcher:
         #: The names of those that the next turn serves, as an ordered set.
         self._woken: OrderedDict[str, None] = OrderedDict()
         self._seen_ms = 0  # the previous clock reading
-        #: The clock's jumps forward that the leases have been moved by.
-        self._skipped_ms = env.clock.skipped_ms
         self._stopping = False
         #: False when another node may be leading. Checked on every turn, because a paused process
         #: receives no notification. Call `wake` when the result changes.
@@ -232,7 +231,7 @@ class Dispatcher:
             now_ms = self._env.clock.now_ms()
             # The retries may have been saved while a clock was ahead.
             if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
-                queue.set_back(peak_ms - now_ms, now_ms)
+                queue.set_retries_back(peak_ms - now_ms, now_ms)
             # A bound method takes a third of the memory of a `partial`.
             host = self._host._replace(wake=MethodType(self._wake_group, name))
             if isinstance(queue, FairQueue):
@@ -369,7 +368,7 @@ class Dispatcher:
             return False
         if group.gate is not None and group.gate.is_shut:
             return False
-        return group.queue.has_work(self._committer.end_position, self._env.clock.now_ms())
+        return group.queue.has_work(self._committer.end_position, self._env.clock.instant())
 
     def set_members(self, name: str, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive a group's events from this partition.
@@ -463,15 +462,16 @@ class Dispatcher:
         if not self.may_send():
             self._was_suspended = True
             return
-        now_ms = self._now_ms()
+        now = self._env.clock.instant()
+        self._correct_retries(now.wall_ms)
         if self._was_suspended:
             self._was_suspended = False
             for resumed in self._active.values():
-                resumed.queue.allow_renewals(now_ms)
+                resumed.queue.allow_renewals(now.monotonic_ms)
         try:
             for _ in range(min(len(self._woken), _GROUPS_PER_CALL)):
                 group = self._active.get(self._woken.popitem(last=False)[0])
-                if group is not None and self._serve(group, now_ms):
+                if group is not None and self._serve(group, now):
                     # The group used up its turn: move it to the back and let other tasks run.
                     self._woken[group.name] = None
                     self._agenda.next_turn(self._turn)
@@ -481,33 +481,33 @@ class Dispatcher:
         except CorruptRecord as error:
             self._on_corruption(error)
 
-    def _serve(self, group: Group, now_ms: int) -> bool:
+    def _serve(self, group: Group, now: Instant) -> bool:
         """Expire a group's leases and send its events. Return True if more could be sent."""
         queue = group.queue
-        due_ms = queue.next_event_ms()
-        if due_ms is not None and due_ms <= now_ms:
-            group.expire(now_ms)
-        if self.sender.send(group, now_ms):
+        due_ms = queue.next_event_ms(now)
+        if due_ms is not None and due_ms <= now.wall_ms:
+            group.expire(now)
+        if self.sender.send(group, now):
             return True
         if group.gate is not None:
             group.gate.review()
         if (len(group.pool.members) > 1 or group.former) and queue.leased:
-            self._reclaim(group, now_ms)
+            self._reclaim(group, now)
         else:
             group.reclaimer.due_ms = None
         if not group.pool.members and not queue.leased:
             del self._active[group.name]
-        elif (due_ms := queue.next_event_ms()) is not None:
+        elif (due_ms := queue.next_event_ms(now)) is not None:
             self._agenda.at(due_ms, group.host.wake)
         return False
 
-    def _reclaim(self, group: Group, now_ms: int) -> None:
+    def _reclaim(self, group: Group, now: Instant) -> None:
         """Ask busy members for their buffered events if other members have stayed idle."""
-        for member in group.reclaimer.due(group.pool.idle(2), now_ms):
+        for member in group.reclaimer.due(group.pool.idle(2), now.monotonic_ms):
             if group.queue.in_flight(member.id):
                 group.reclaim(member)
         if group.reclaimer.due_ms is not None:
-            self._agenda.at(group.reclaimer.due_ms, group.host.wake)
+            self._agenda.at(now.to_wall(group.reclaimer.due_ms), group.host.wake)
         elif (
             group.name not in self._woken
         ):  # A woken group queues up later, behind other partitions.
@@ -520,14 +520,13 @@ class Dispatcher:
             self._partition,
             self._committer,
             self.failures,
-            self._now_ms,
-            self._clock_ms,
+            self._env.clock,
             self._env.random.random,
             self.wake,
             on_dead_letters,
             self.withdrawn,
+            correct_retries=self._correct_retries,
             agenda=self._agenda,
-            monotonic_ms=self._env.clock.monotonic_ms,
             epoch=lambda: self._state.epoch,
             record_bytes=record_bytes,
         )
@@ -562,24 +561,11 @@ class Dispatcher:
         groups = () if self._stopping or self._nursery is None else self._active.values()
         return any(group.pool.members and group.reader.keeps_up(end) for group in groups)
 
-    def _clock_ms(self) -> int:
-        """Read the clock. If it stepped forward, shift leases, which last for time that passes."""
-        clock = self._env.clock
-        now_ms = clock.now_ms()
-        if by_ms := clock.skipped_ms - self._skipped_ms:
-            self._skipped_ms += by_ms
-            for group in self._groups.values():
-                group.queue.set_forward(by_ms)
-            now_ms = clock.now_ms()  # Another thread may have noticed the step just now.
-        return now_ms
-
-    def _now_ms(self) -> int:
-        """Read the clock. If it stepped back, shift leases and retries to keep their durations."""
-        now_ms = self._clock_ms()
+    def _correct_retries(self, now_ms: int) -> None:
+        """If the wall clock has stepped back, move the retries so that they wait no longer."""
         by_ms = self._seen_ms - now_ms
         self._seen_ms = now_ms
         if by_ms > _STEP_MS:
             for group in self._groups.values():
-                group.log_retries(group.queue.set_back(by_ms, now_ms), ignore)
+                group.log_retries(group.queue.set_retries_back(by_ms, now_ms), ignore)
             self.wake()
-        return now_ms

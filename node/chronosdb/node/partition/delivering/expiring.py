@@ -82,5 +82,5 @@ class Expirer:
         reached_ms = group.host.committer.stamper.reached_ms(self._clock.now_ms())
         if any(batch.expires_ms > reached_ms for batch in batches):
             batches.clear()
-            group.queue.revive(group.saved.retries, group.host.now_ms())
+            group.queue.revive(group.saved.retries, self._clock.now_ms())
             group.host.wake()

@@ -34,7 +34,7 @@ from chronosdb.node.partition.stored.records import (
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.sched import GroupQueue, KeyLimiter, Lease, RunSet, Stage
+from chronosdb.sched import GroupQueue, Instant, KeyLimiter, Lease, RunSet, Stage
 
 #: The default of `reconnect_grace`.
 RECONNECT_MS: Final = 500
@@ -125,7 +125,7 @@ class Grace:
 
     def begin(self, roster: Roster, end: int) -> None:
         """Begin the grace period of a leader that took over `end` fired events."""
-        now_ms = self._host.clock_ms()
+        now = self._host.clock.instant()
         self._awaited = roster.entries - {LEGACY}
         self._had_legacy = LEGACY in roster.entries
         self._is_exact = roster.handover is not None and roster.handover.is_exact
@@ -133,14 +133,14 @@ class Grace:
         self._until_ms = begun_ms + self._rules.grace_ms
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
             # A pulling client need not call before its lease ends.
-            ends_ms = self._host.monotonic_ms() + roster.handover.pulled_until_ms - now_ms
+            ends_ms = now.to_monotonic(roster.handover.pulled_until_ms)
             latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.token != self._group.token:
             self._until_ms = self._led_ms  # No member can resume a lease of another history.
         if self._awaited:
             self._is_withholding = True
-            self._queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
+            self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
             self._check_deadlines()
 
     def close(self) -> None:
@@ -181,7 +181,7 @@ class Grace:
             if (entry := member.entry) not in self._awaited and entry not in self._absent:
                 continue
             if (absence := self._absent.get(entry)) and member.id not in self._answered:
-                until_ms = self._host.monotonic_ms() + self._rules.grace_ms
+                until_ms = self._host.clock.monotonic_ms() + self._rules.grace_ms
                 self._absent[entry] = absence._replace(until_ms=until_ms)
             self._track(member)
             self._ask(member)
@@ -206,8 +206,8 @@ class Grace:
                 return held.attempt == attempt
             return is_awaited and held.attempt < attempt
 
-        deadline_ms = self._host.now_ms() + (lease_ms or self._queue.policy.ack_timeout_ms)
-        lease = Lease(member.id, attempt, deadline_ms, stage=stage)
+        lease_ms = lease_ms or self._queue.policy.ack_timeout_ms
+        lease = Lease(member.id, attempt, self._host.clock.monotonic_ms() + lease_ms, stage=stage)
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:
@@ -233,9 +233,11 @@ class Grace:
             wait_ms = self._reconnect_ms()
             if member.is_evicted:
                 wait_ms = min(wait_ms, RECONNECT_MS)
-            until_ms = self._host.monotonic_ms() + wait_ms
+            until_ms = self._host.clock.monotonic_ms() + wait_ms
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
-            self._host.agenda.after(until_ms - self._host.monotonic_ms(), self._check_deadlines)
+            self._host.agenda.after(
+                until_ms - self._host.clock.monotonic_ms(), self._check_deadlines
+            )
         else:
             self._release(member, orderly=orderly)
 
@@ -248,20 +250,21 @@ class Grace:
 
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others."""
-        self._host.clock_ms()  # After a step of the clock, this corrects the leases' deadlines.
+        # The next leader has another monotonic clock, so the record holds wall-clock times.
+        now = self._host.clock.instant()
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
         runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
         holders = self._awaited.copy() if self._queue.withheld else set()
         pulled_until_ms = 0
         if PULLERS in holders:
-            pulled_until_ms = self._host.clock_ms() + self._until_ms - self._host.monotonic_ms()
+            pulled_until_ms = now.to_wall(self._until_ms)
         for _, _, lease in pieces:
             if (member := self._members.get(lease.member)) is not None:
                 holders.add(member.entry)
                 if member.entry == PULLERS:
-                    pulled_until_ms = max(pulled_until_ms, lease.deadline_ms)
+                    pulled_until_ms = max(pulled_until_ms, now.to_wall(lease.deadline_ms))
         logged = self._group.saved.roster
-        last_starts = self._hand_over_rates()
+        last_starts = self._hand_over_rates(now)
         is_needed = holders or last_starts or self._roster.entries or (logged and logged.entries)
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
         if is_needed and fits and self._rules.is_enabled():
@@ -274,13 +277,14 @@ class Grace:
         else:
             outcome(None)
 
-    def _hand_over_rates(self) -> list[tuple[bytes, int]]:
+    def _hand_over_rates(self, now: Instant) -> list[tuple[bytes, int]]:
         """Return what the next leader needs to keep the keys' rates, in at most half a record."""
         if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
             return []
         limiter.is_handed_over = True
         most = min(_LAST_STARTS_MAX, self._host.record_bytes // (2 * LAST_START_BYTES))
-        return limiter.pacer.last_starts(self._host.clock_ms(), most)
+        starts = limiter.pacer.last_starts(now.monotonic_ms, most)
+        return [(key, now.to_wall(start_ms)) for key, start_ms in starts]
 
     def _track(self, member: Member) -> None:
         if member.id not in self._members:
@@ -331,7 +335,7 @@ class Grace:
     def _check_deadlines(self) -> None:
         if self._is_closed:
             return
-        now_ms = self._host.monotonic_ms()
+        now_ms = self._host.clock.monotonic_ms()
         overdue = (entry for entry, one in self._absent.items() if one.until_ms <= now_ms)
         entries = list(islice(overdue, _RELEASES_PER_CALL))
         for entry in entries:

@@ -29,6 +29,7 @@ from chronosdb.sched import (
     Failure,
     FairQueue,
     GroupQueue,
+    Instant,
     KeyLimiter,
     KeyLimits,
     RetryPolicy,
@@ -142,7 +143,9 @@ class Group:
         self.limiter = self.queue.limiter
         handover = self.saved.roster and self.saved.roster.handover
         if self.limiter is not None and limits.rate and not before.rate and handover:
-            self.limiter.pacer.restore(handover.last_starts, self.host.clock_ms())
+            now = self.host.clock.instant()
+            starts = [(key, now.to_monotonic(start_ms)) for key, start_ms in handover.last_starts]
+            self.limiter.pacer.restore(starts, now.monotonic_ms)
 
     def close(self, *, moves: bool = False) -> None:
         """Free what the group holds outside itself. `moves`: another leader takes over."""
@@ -210,9 +213,9 @@ class Group:
         if needs_claim and member.cooperative and not member.is_polled:
             levels = bytes(map(max, levels, map(self.limiter.unstarted.__contains__, positions)))
         else:
-            now_ms = self.host.clock_ms()
+            monotonic_ms = self.host.clock.monotonic_ms()
             for position, attempt in zip(positions, frame.attempts.cast("H"), strict=True):
-                self.queue.started(position, position + 1, member.id, attempt, now_ms)
+                self.queue.started(position, position + 1, member.id, attempt, monotonic_ms)
         return levels if any(levels) else b""
 
     @property
@@ -316,7 +319,7 @@ class Group:
     def release(self, member: Member, *, orderly: bool) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         self.reclaimer.remove(member)
-        now_ms = self.host.clock_ms()
+        now_ms = self.host.clock.now_ms()
         if orderly or not member.cooperative:
             self.queue.release(member.id, now_ms)
         else:
@@ -339,7 +342,7 @@ class Group:
             return
         if cause != "unstarted":
             self.resume(member, runs, attempt, since_ms)
-        now_ms = self.host.now_ms()
+        now_ms = self.host.clock.now_ms()
         for run in runs:
             if cause == "crashed":
                 unit = self.host.unit()
@@ -358,7 +361,7 @@ class Group:
 
     def put_back(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
         """Redeliver events that are known not to have started, whatever their leases say."""
-        now_ms = self.host.now_ms()
+        now_ms = self.host.clock.now_ms()
         for run in runs:
             self.queue.put_back(*run, member.id, attempt, now_ms)
         self.host.wake()
@@ -367,8 +370,8 @@ class Group:
         """Record that a member is about to start events, and return those that it may start."""
         if not self._is_current(since_ms):
             return []
-        now_ms = self.host.now_ms()
-        return [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now_ms)]
+        now = self.host.clock.instant()
+        return [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now)]
 
     def ack(
         self,
@@ -396,13 +399,13 @@ class Group:
         """
         if not self._is_current(since_ms):
             return False
-        now_ms = self.host.clock_ms()
-        deadline_ms = now_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
+        now = self.host.clock.instant()
+        deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
         for start, stop, attempt in leases:
             if not self.queue.is_open(start, stop):
                 return False
             # A consumer that acks before it starts does that with a transaction, and not a claim.
-            self.queue.begin(start, stop, member.id, attempt, now_ms)
+            self.queue.begin(start, stop, member.id, attempt, now)
             if self.queue.extend(start, stop, member.id, attempt, deadline_ms) != stop - start:
                 return False
         return True
@@ -444,13 +447,16 @@ class Group:
         if not self._is_current(since_ms):
             raise _lease_lost(position, attempt)
         self.resume(member, [(position, position + 1)], attempt, since_ms)
-        self.queue.started(position, position + 1, member.id, attempt, self.host.clock_ms())
+        now = self.host.clock.instant()
+        self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
+        # A later correction would mistake a long delay from now for one from before the step.
+        self.host.correct_retries(now.wall_ms)
         failures = self.queue.fail(
             position,
             position + 1,
             member.id,
             attempt,
-            now_ms=self.host.now_ms(),
+            now_ms=now.wall_ms,
             unit=self.host.unit(),
             delay_ms=delay_ms,
             final=final,
@@ -482,11 +488,12 @@ class Group:
         """
         if not self._is_current(since_ms):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
+        monotonic_ms = self.host.clock.monotonic_ms()
         if started:
             self.resume(member, runs, attempt, since_ms)
             for run in runs if self.limiter is not None else ():
-                self.queue.started(*run, member.id, attempt, self.host.clock_ms())
-        deadline_ms = self.host.now_ms() + extend_ms
+                self.queue.started(*run, member.id, attempt, monotonic_ms)
+        deadline_ms = monotonic_ms + extend_ms
         if not started and member.id not in self.pool.members:
             raise LeaseLost(
                 f"partition {self.host.partition} has moved to another member of {self.name!r}"
@@ -506,10 +513,10 @@ class Group:
         """
         return any(self.host.withdrawn(*run) for run in runs)
 
-    def expire(self, now_ms: int) -> None:
+    def expire(self, now: Instant) -> None:
         """End the leases whose ack deadline has passed."""
         self._failed(
-            self.queue.expire(now_ms, self.host.unit(), self.grace.is_lost),
+            self.queue.expire(now, self.host.unit(), self.grace.is_lost),
             Cause("ack timeout"),
             ignore,
         )

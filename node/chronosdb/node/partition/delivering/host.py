@@ -10,6 +10,7 @@ from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.clock import Clock
 
 
 class Host(NamedTuple):
@@ -18,10 +19,7 @@ class Host(NamedTuple):
     partition: int
     committer: Committer
     failures: FailureWriter
-    #: Reads the clock, and first adjusts leases and retries if it was set back, which may write.
-    now_ms: Callable[[], int]
-    #: Reads the clock. It adjusts leases only if that was set forward, which writes nothing.
-    clock_ms: Callable[[], int]
+    clock: Clock
     #: Returns a random number in [0, 1), for jitter.
     unit: Callable[[], float]
     #: Gives the group a turn. Only this differs between the groups.
@@ -29,8 +27,9 @@ class Host(NamedTuple):
     on_dead_letters: Callable[[Sequence[DeadLetter]], None]
     #: Returns the parts of a range of positions that no group receives, durably or very soon.
     withdrawn: Callable[[int, int], list[Run]]
+    #: Takes the wall clock's time. If that has stepped back, moves the retries and logs them.
+    correct_retries: Callable[[int], None]
     agenda: Agenda
-    monotonic_ms: Callable[[], int]
     #: Returns this leader's epoch.
     epoch: Callable[[], int]
     #: The size limit of a record.

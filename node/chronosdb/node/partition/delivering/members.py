@@ -86,7 +86,7 @@ class Reclaimer:
     """Decides when busy members are asked to release buffered events for idle members."""
 
     def __init__(self) -> None:
-        #: When `due` must be called again; None while no member is idle.
+        #: When `due` must be called again, on the monotonic clock; None while no member is idle.
         self.due_ms: int | None = None
         #: The members that may have buffered events, and were not asked for them yet.
         self._holders: dict[int, Member] = {}
@@ -100,13 +100,13 @@ class Reclaimer:
         """Forget a member that left the group."""
         self._holders.pop(member.id, None)
 
-    def due(self, idle: list[Member], now_ms: int) -> list[Member]:
+    def due(self, idle: list[Member], monotonic_ms: int) -> list[Member]:
         """Return the members to ask now, given up to two `idle` ones that could take their events."""
         if not self._holders or not idle:
             self.due_ms = None
-        elif self.due_ms is None or self.due_ms > now_ms + _RECLAIM_AFTER_MS:  # A clock step.
-            self.due_ms = now_ms + _RECLAIM_AFTER_MS
-        elif self.due_ms <= now_ms:
+        elif self.due_ms is None:
+            self.due_ms = monotonic_ms + _RECLAIM_AFTER_MS
+        elif self.due_ms <= monotonic_ms:
             holders = self._holders
             self._holders = {}
             self.due_ms = None

@@ -22,7 +22,7 @@ from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.sched import FairQueue, RunSet
+from chronosdb.sched import FairQueue, Instant, RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire.messages import Deliver
 
@@ -64,7 +64,7 @@ class Sender:
         #: The groups that get no deliveries for a moment, while events are withdrawn.
         self.held: set[str] = set()
 
-    def send(self, group: Group, now_ms: int) -> bool:
+    def send(self, group: Group, now: Instant) -> bool:
         """Send a consumer group's members as many events as they can accept.
 
         Return True if sending stopped early to give other groups a turn.
@@ -73,7 +73,7 @@ class Sender:
         taken = 0
         step = _STEP if group.pool.sole is None else _SOLE_STEP
         # `has_work` comes first: until it has seen a due retry, that asks for one turn after another.
-        while group.queue.has_work(end, now_ms) and not group.is_sweeping:
+        while group.queue.has_work(end, now) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
             if member is None:
                 group.wait_for_members(served=taken > 0)
@@ -81,21 +81,23 @@ class Sender:
             limit = min(step, group.capacity(member))
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
                 return taken >= _TURN
-            expiry = GroupFilter(group.name, self._committer.stamper.reached_ms(now_ms), now_ms)
+            expiry = GroupFilter(
+                group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
+            )
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
             grants = group.queue.take(
-                member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
+                member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
             )
             upto = sum([stop - start for start, stop, _ in grants])
             if (loaded := group.reader.find(grants, end)) is None:
-                group.queue.undo_take(grants, 0, now_ms)
+                group.queue.undo_take(grants, 0, now.wall_ms)
                 return False
             frames = deliveries(
                 loaded,
                 grants,
                 subscription=member.subscription,
                 partition=group.host.partition,
-                sent_ms=now_ms,
+                sent_ms=now.wall_ms,
                 lease_ms=lease_ms,
                 since_ms=group.token,
                 expiry=expiry,
@@ -110,7 +112,7 @@ class Sender:
             else:
                 handled = expiry.done
             if handled < upto:
-                group.queue.undo_take(grants, handled, now_ms)
+                group.queue.undo_take(grants, handled, now.wall_ms)
                 upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
@@ -187,7 +189,7 @@ class Sender:
                 _, pages = await self._events.at_positions(
                     list(waiting), READ_BYTES, skip_lost=True
                 )
-                now_ms = group.host.clock_ms()
+                now_ms = group.host.clock.now_ms()
                 filtered = GroupFilter(
                     group.name, self._committer.stamper.reached_ms(now_ms), now_ms
                 )

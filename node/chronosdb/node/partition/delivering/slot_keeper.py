@@ -51,7 +51,7 @@ class SlotKeeper:
         held = self._queue.in_flight(member_id)
         if held >= counted:  # These were leases that `count` has not seen.
             return
-        slots.end(counted - held, self._host.monotonic_ms())
+        slots.end(counted - held, self._host.clock.monotonic_ms())
         if held:
             self._holders[member_id] = member, slots, held
         else:
@@ -60,7 +60,7 @@ class SlotKeeper:
 
     def _review(self) -> None:
         """Ask for the events that members will not start soon, and watch those that may yet."""
-        now_ms = self._host.monotonic_ms()
+        now_ms = self._host.clock.monotonic_ms()
         for member, slots, counted in list(self._holders.values()):
             if slots.has_surplus(now_ms):
                 for _ in range(counted.bit_length()):  # Each request returns half of the buffer.
