@@ -1,6 +1,7 @@
 """Enforces pydantic's constraints on a value that msgspec has decoded.
 
-This serves the types that pydantic cannot decode itself, such as a Struct with a `PositiveInt`.
+This is for types that pydantic cannot decode itself, such as a Struct with a `PositiveInt`. The
+type is walked once, to build a *check*: a function that validates one decoded value.
 """
 
 from __future__ import annotations
@@ -27,16 +28,17 @@ from chronosdb.client.worker.type_parts import (
 )
 from chronosdb.wire.pydantic_values import pydantic_adapter
 
-#: Returns its argument, or what validators make of it. Raises ValueError.
+#: Validates a value and returns it, as changed by any validators. Raises ValueError.
 Check: TypeAlias = Callable[[Any], Any]
 
 
 class Constraints:
-    """Builds the check of one type. `unenforced` then names what it has to leave out."""
+    """Builds the check for one type. Afterwards, `unenforced` lists the rules that it omits."""
 
     def __init__(self) -> None:
         self.unenforced: list[str] = []
-        #: The fields' checks of each class, which is entered before they are built: it may recurse.
+        #: The checks of each class's fields. A class is entered before its checks are built, so
+        #: that a recursive type does not recurse forever.
         self._fields: dict[Any, dict[str, Check]] = {}
 
     def check_of(self, kind: Any) -> Check:
@@ -56,6 +58,7 @@ class Constraints:
         return self._collection(origin, args) if args else _unchanged
 
     def _annotated(self, kind: Any, notes: tuple[Any, ...]) -> Check:
+        """Return the check for `Annotated[kind, *notes]`, which applies pydantic's notes last."""
         inner = self.check_of(kind)
         # msgspec has already decoded the base64 of a `Base64Bytes`.
         rules = [
@@ -67,7 +70,8 @@ class Constraints:
             self.unenforced.append("a field's alias")
         if not rules:
             return inner
-        # pydantic would convert the members of any other type again.
+        # Give pydantic only a plain outer type, or else `Any`. With the full type, it would convert
+        # the members again.
         outer = get_origin(kind) if get_origin(kind) in {list, dict, set, frozenset} else kind
         is_plain = isinstance(outer, type) and not has_fields(outer)
         annotated: Any = Annotated[(outer if is_plain else Any, *rules)]
@@ -81,7 +85,11 @@ class Constraints:
         return lambda value: validate(inner(value))
 
     def _union(self, members: tuple[Any, ...]) -> Check:
-        """Msgspec allows one member for each kind of JSON value, so a value's class selects it."""
+        """Return a check that applies the check of the union's member that a value belongs to.
+
+        msgspec allows only one member for each kind of JSON value, so the value's class is enough
+        to select it. An exact match wins over a base class.
+        """
         checks = [(_class_of(member), self.check_of(member)) for member in members]
 
         def check(value: Any) -> Any:
@@ -92,6 +100,7 @@ class Constraints:
         return check
 
     def _collection(self, origin: Any, args: tuple[Any, ...]) -> Check:
+        """Return a check that rebuilds a mapping, sequence, set or tuple from checked items."""
         checks = [self.check_of(one) for one in args if one is not ...]
         if isinstance(origin, type) and issubclass(origin, Mapping):
             key, item = checks
@@ -101,6 +110,11 @@ class Constraints:
         return lambda value: tuple(map(_at, range(len(checks)), checks, value))
 
     def _record(self, kind: Any) -> Check:
+        """Return the check for a class with fields, such as a dataclass or a TypedDict.
+
+        It checks each field. A pydantic dataclass is then built again by its own validator, a dict
+        or named tuple is copied, and any other instance is updated in place.
+        """
         cls = get_origin(kind) or kind
         is_validated = hasattr(cls, "__pydantic_validator__")
         if kind not in self._fields:
@@ -120,7 +134,10 @@ class Constraints:
                 return {
                     name: _at(name, fields.get(name, _unchanged), v) for name, v in value.items()
                 }
-            checked = {name: _at(name, one, getattr(value, name)) for name, one in fields.items()}
+            checked = {
+                name: _at(name, field_check, getattr(value, name))
+                for name, field_check in fields.items()
+            }
             if validate is not None:  # A field that the JSON lacks holds its `Field(...)`.
                 return validate({k: v for k, v in checked.items() if not _is_field(v)})
             if isinstance(value, tuple):
@@ -133,6 +150,10 @@ class Constraints:
         return check
 
     def _field_checks(self, kind: Any, *, is_validated: bool) -> dict[str, Check]:
+        """Return the check for each field of a class, by the field's name.
+
+        `is_validated` means that the class has a pydantic validator, which runs afterwards.
+        """
         cls = get_origin(kind) or kind
         hints = get_type_hints(cls, include_extras=True)
         arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
@@ -164,7 +185,7 @@ def _has_aliases(cls: Any) -> bool:
 
 
 def _at(place: object, check: Check, value: Any) -> Any:
-    """Check a member of a larger value, and name it in the error."""
+    """Check a member of a larger value, and prefix any error with the member's key or index."""
     try:
         return check(value)
     except ValueError as error:
@@ -172,7 +193,11 @@ def _at(place: object, check: Check, value: Any) -> Any:
 
 
 def _with_default(field: Any, check: Check) -> Check:
-    """Handle a dataclass field whose default is pydantic's `Field(...)`, which msgspec copies."""
+    """Wrap the check of a dataclass field whose default is pydantic's `Field(...)`.
+
+    If the JSON lacks the field, msgspec stores the `Field` object itself as the value. The wrapper
+    replaces it with the real default, or raises ValueError if the field is required.
+    """
 
     def checked(value: Any) -> Any:
         if value is not field:
@@ -185,12 +210,14 @@ def _with_default(field: Any, check: Check) -> Check:
 
 
 def _field_names(cls: Any) -> list[str]:
+    """Return the field names of an attrs class, a Struct or a named tuple."""
     if hasattr(cls, "__attrs_attrs__"):
         return [field.name for field in cls.__attrs_attrs__]
     return list(getattr(cls, "__struct_fields__", ()) or getattr(cls, "_fields", ()))
 
 
 def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    """Replace the type variables in `hint` with their `arguments`, or else with `Any`."""
     if isinstance(hint, TypeVar):
         return arguments.get(hint, Any)
     parameters = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()

@@ -22,12 +22,12 @@ from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.wire.errors import ChronosError
 
-#: It has no NullHandler, so that failures reach stderr even if logging is not configured.
+#: This logger has no NullHandler, so that failures reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.worker")
 
 #: A call that still runs this long after its timeout has ignored its cancellation.
 _STUCK_S: Final = UNWIND_S + 2.0
-#: How often the lease of a call that keeps its place after its timeout is renewed.
+#: How often `Consumer._keep_lease` renews the lease of a call that runs on after its timeout.
 _RENEWAL_S: Final = 10.0
 
 
@@ -39,7 +39,10 @@ class WorkerStuck(RuntimeError):
 
 
 class Consumer:
-    """One handler's calls. `serve` runs in as many tasks as the handler's concurrency."""
+    """Calls one handler for each of its events, and settles each event by the call's outcome.
+
+    `serve` runs in as many tasks as the handler's concurrency, and `enforce_timeouts` in one more.
+    """
 
     def __init__(
         self,
@@ -57,9 +60,10 @@ class Consumer:
         self._now = current_token().backend_class.current_time
         #: The deadline of each running call, earliest first.
         self._running: dict[Slot, float] = {}
-        #: With `strict_concurrency`: when each call that keeps its place timed out.
+        #: With `strict_concurrency`: the threads whose calls run on after their timeout, each with
+        #: the time at which we began to wait for it.
         self._overdue: dict[HandlerThread, float] = {}
-        #: Replaced threads, whose calls had not returned when last checked.
+        #: The threads that were replaced after a timeout, and were still busy when last checked.
         self._lost: list[HandlerThread] = []
 
     @property
@@ -82,6 +86,9 @@ class Consumer:
     async def serve(self, events: AsyncIterator[Delivery]) -> None:
         """Handle one event at a time until the subscription is closed.
 
+        A timeout ends the current slot, and a new one is made. A thread cannot be interrupted, so
+        the old slot's thread is abandoned, or with `strict_concurrency` waited for.
+
         Raises:
             WorkerStuck: more than `max_lost_threads` threads hang.
         """
@@ -101,6 +108,7 @@ class Consumer:
                         )
 
     async def _wait_for_overdue(self, thread: HandlerThread) -> None:
+        """Wait for a call that timed out to return. Meanwhile it can make the worker `stuck`."""
         self._overdue[thread] = self._now()
         try:
             await thread.wait_until_idle()
@@ -108,7 +116,11 @@ class Consumer:
             del self._overdue[thread]
 
     async def _keep_lease(self, event: Delivery, thread: HandlerThread) -> None:
-        """Let a call that timed out keep its place in its group's limits until it returns."""
+        """Renew the lease of an event whose `def` call has timed out, until that call returns.
+
+        This is done only in a group that limits concurrency. The node counts leases, so a nack
+        would let it start another call while this one still runs.
+        """
         if not (thread.busy and not event.settled and await self._is_limited(event)):
             return
         log.warning(
@@ -135,6 +147,11 @@ class Consumer:
         return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
+        """Handle events in one slot, and return after a call has exceeded its timeout.
+
+        Raises StopAsyncIteration when the events end. If the task is cancelled, its unsettled event
+        is released, which does not count as a failure.
+        """
         event = None
         error = None
         started_s = 0.0
@@ -143,7 +160,8 @@ class Consumer:
                 while True:
                     event = await anext(events)
                     error = None
-                    # What a call sets, such as its tenant, must not reach the next event.
+                    # Give each call its own context, so that the context variables that it sets,
+                    # such as a tenant, do not reach the next event.
                     context = copy_context()
                     started_s = self._now()
                     if rest := start_in(context, self._call(slot, event, started_s)):
@@ -168,7 +186,11 @@ class Consumer:
                 event.release()
 
     async def enforce_timeouts(self) -> None:
-        """Cancel calls at their deadlines. One timer for all is much cheaper than one for each."""
+        """Interrupt each call that passes its deadline. Runs until cancelled.
+
+        One timer for all calls is much cheaper than one for each. All calls have the same timeout,
+        so a call that starts during the sleep cannot be due before the sleep ends.
+        """
         while True:
             now_s = self._now()
             next_s = now_s + self._handler.timeout_s
@@ -188,7 +210,8 @@ class Consumer:
             self._on_start()
         try:
             await slot.invoke(event)
-        except GeneratorExit as error:  # The event loop may be gone, so nothing can ask it.
+        # The event loop may be gone, so `_is_interruption` cannot ask it about cancellation.
+        except GeneratorExit as error:
             slot.failure = error
         except BaseException as error:
             if any(map(_is_interruption, leaf_exceptions(error))):
@@ -201,6 +224,7 @@ class Consumer:
             event.ack_nowait()
 
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
+        """Pass a `CallReport` of a finished call to `on_call`, if there is such a callback."""
         if self._on_call is None:
             return
         handler = self._handler
@@ -214,7 +238,11 @@ class Consumer:
         )
 
     async def _fail(self, event: Delivery, error: BaseException) -> None:
-        """Log a failed call, and retry or dead-letter its event."""
+        """Log a failed call, and retry or dead-letter its event.
+
+        `Reject` dead-letters the event, and `RetryLater` chooses the delay. Any other exception is
+        an ordinary nack, which is also the fallback if the node is too old for the other requests.
+        """
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
         delay = None
@@ -247,13 +275,17 @@ class Consumer:
                 await event.nack(delay, reason, counts=False)
             if not event.settled:
                 log.warning("%s counts as failed: the node is too old for counts=False", subject)
-        if not event.settled:  # Includes requests that the node is too old for.
+        # This is also reached if the node was too old for one of the requests above.
+        if not event.settled:
             with suppress(ChronosError):
                 await event.nack(delay, reason, error=traced)
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Tell whether an exception is Ctrl-C or this task's cancellation. Any other fails its call."""
+    """Tell whether an exception is Ctrl-C or the cancellation of this task.
+
+    These two must propagate. Any other exception, even SystemExit, only fails the handler's call.
+    """
     if isinstance(error, KeyboardInterrupt):
         return True
     if not isinstance(error, anyio.get_cancelled_exc_class()):
@@ -265,6 +297,7 @@ def _is_interruption(error: BaseException) -> bool:
 
 
 def _outcome(error: BaseException | None) -> Outcome:
+    """Classify the exception of a call, or its absence, for a `CallReport`."""
     match [] if error is None else list(leaf_exceptions(error)):
         case []:
             return "ok"

@@ -1,7 +1,9 @@
-"""Adapts pydantic's validation to what `json=` writes outside models: base64, and fields by name.
+"""Adapts pydantic's validation so that it reads what `publish(json=...)` writes.
 
-No setting can do that: a class with a config of its own ignores its parent's, and `val_json_bytes`
-would decode a `Base64Bytes` twice. So the validator is built from a changed copy of the core schema.
+Outside of models, `json=` writes bytes as base64, and fields under their names instead of their
+aliases. No pydantic setting makes a validator accept that: a class with a config of its own ignores
+its parent's, and `val_json_bytes` would decode a `Base64Bytes` twice. So we build the validator
+from a changed copy of the core schema, which is pydantic's description of a type as nested dicts.
 """
 
 from __future__ import annotations
@@ -24,7 +26,11 @@ _NESTED: Final = frozenset({"fields", "choices", "steps"})
 
 
 def adapted_validator(kind: Any, *, has_bytes: bool) -> Any:
-    """Return a `SchemaValidator` for a type. It leaves bytes alone that are decoded already."""
+    """Return a `SchemaValidator` for `kind` that also accepts fields by name.
+
+    With `has_bytes`, it decodes the text in a bytes field as base64. A value that is already
+    `bytes` is left alone.
+    """
     schema = pydantic_adapter(kind).core_schema
     adapted = _adapt(schema, (_base64,) if has_bytes else ())
     config = getattr(kind, "__pydantic_config__", {})
@@ -33,7 +39,10 @@ def adapted_validator(kind: Any, *, has_bytes: bool) -> Any:
 
 
 def _adapt(node: Any, readers: Sequence[Reader]) -> Any:
-    """Adapt a schema, or a collection of them. Without `readers`, bytes stay as they are."""
+    """Return an adapted copy of a schema, or of a list or dict of schemas.
+
+    `readers` decode the text in bytes fields. Without any, such fields are not adapted.
+    """
     if isinstance(node, list | tuple):
         return type(node)(_adapt(one, readers) for one in node)
     if not isinstance(node, dict):
@@ -49,6 +58,7 @@ def _adapt(node: Any, readers: Sequence[Reader]) -> Any:
 
 
 def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
+    """Adapt one schema and those nested in it. A model is left alone: it reads its own JSON."""
     function = schema["function"]["function"] if schema["type"] == "function-after" else None
     if schema["type"] == "model" or is_pydantic_type(function):  # Such as `SecretBytes`.
         return schema
@@ -88,18 +98,25 @@ def _accept_name(field: Schema, name: str) -> None:
 
 
 class _Decoded(bytes):
-    """Bytes that were text. A union would prefer exact `bytes` to an earlier `str`."""
+    """Bytes that were decoded from text.
+
+    This is a subclass because a union prefers an exact match of type. Plain `bytes` would win over
+    a `str` member that comes earlier in the union.
+    """
 
 
 def _reading(schema: Schema, readers: Sequence[Reader]) -> Schema:
-    """Let a schema of bytes take text, which the first reader that accepts it decodes."""
+    """Wrap a bytes schema so that it also accepts text, which `readers` decode."""
     core = sys.modules["pydantic_core"].core_schema
     decoding = core.no_info_before_validator_function(partial(_read, readers), schema)
     return dict(core.no_info_after_validator_function(bytes, decoding))
 
 
 def _decoding(schema: Schema, encoder: Any) -> Schema:
-    """Decode text once with a declared encoder. As in pydantic, `schema` checks the encoded form."""
+    """Wrap a bytes schema that declares an encoder, such as `Base64Bytes`, to decode text once.
+
+    As in pydantic, the constraints of `schema` apply to the encoded form.
+    """
     readers = (lambda text: encoder.decode(text.encode()), _padded_base64)
 
     def decode(value: object, check: Callable[[object], bytes]) -> object:
@@ -114,6 +131,7 @@ def _decoding(schema: Schema, encoder: Any) -> Schema:
 
 
 def _read(readers: Sequence[Reader], value: object) -> object:
+    """Decode text with the first reader that accepts it. Return any other value unchanged."""
     if not isinstance(value, str):
         return value
     for read in readers[:-1]:
@@ -129,11 +147,12 @@ def _base64(text: str) -> bytes:
 
 
 def _padded_base64(text: str) -> bytes:
-    """Decode only what `json=` can have written."""
+    """Decode standard, padded base64, which is the only form that `json=` writes."""
     return b64decode(text, validate=True)
 
 
-#: By a class's `val_json_bytes`. Any text is valid UTF-8, so that reading comes last.
+#: The readers to try in order, by a class's `val_json_bytes` setting. Encoding as UTF-8 accepts any
+#: text, so it comes last.
 _READERS: Final[dict[str, Sequence[Reader]]] = {
     "base64": (_base64,),
     "hex": (bytes.fromhex, _padded_base64),

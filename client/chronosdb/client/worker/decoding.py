@@ -1,7 +1,8 @@
 """The decoding of a payload into the type of a handler's parameter: the inverse of `json=`.
 
-pydantic decodes a type that declares anything of pydantic's, and msgspec any other. If pydantic
-cannot, as with a Struct, msgspec does, and pydantic's rules are applied to the result.
+pydantic decodes a type that uses any of its features, and msgspec decodes all other types. If
+pydantic cannot handle such a type, as with a Struct, msgspec decodes it and pydantic's rules are
+then applied to the result.
 """
 
 from __future__ import annotations
@@ -31,14 +32,15 @@ from chronosdb.wire.pydantic_values import (
 
 Decode: TypeAlias = Callable[[bytes], object]
 
-#: No installer enforces this, because the application brings its own pydantic.
+#: The oldest supported pydantic. The application installs its own, so we can only warn.
 LOWEST_PYDANTIC: Final = (2, 11)
 
 
 def decoder(kind: Any, where: str) -> Decode:
     """Return a function that decodes a payload, or raises ValueError or `msgspec.DecodeError`.
 
-    Warn of each rule of `kind` that the function cannot enforce.
+    `where` names the parameter in messages. A warning is issued for the rules of `kind` that the
+    function cannot enforce.
 
     Raises:
         TypeError: JSON cannot be decoded into `kind`.
@@ -57,6 +59,11 @@ def decoder(kind: Any, where: str) -> Decode:
 
 
 def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
+    """Return the decoder for a type that uses pydantic's features, and warn of any gaps.
+
+    pydantic is tried first, unless the type contains a Struct or a `msgspec.Meta`. Otherwise
+    msgspec decodes, and `Constraints` checks the result.
+    """
     version = sys.modules["pydantic"].VERSION
     if tuple(map(int, version.split(".")[:2])) < LOWEST_PYDANTIC:
         _warn(where, "upgrade it from {} to {}.{} or later".format(version, *LOWEST_PYDANTIC))
@@ -85,12 +92,15 @@ def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
 
 def _warn(where: str, problem: str) -> None:
     message = f"pydantic cannot fully decode {where}, so {problem}; use a BaseModel for that part"
-    warnings.warn(message, UserWarning, stacklevel=7)  # The handler's decorator.
+    # The stack level makes the warning point at the handler's decorator.
+    warnings.warn(message, UserWarning, stacklevel=7)
 
 
 def _pydantic_decoder(kind: Any, parts: list[Any]) -> Decode:
+    """Return a decoder that uses only pydantic. Raise TypeError if it cannot handle `kind`."""
     try:
-        # Raises for an undefined name, which would fail every event.
+        # Build the validator now. An undefined name then raises here, instead of failing every
+        # event.
         _ = pydantic_adapter(kind).validator.title
     except sys.modules["pydantic"].PydanticUserError as error:
         raise TypeError(error.message) from None
@@ -99,8 +109,9 @@ def _pydantic_decoder(kind: Any, parts: list[Any]) -> Decode:
 
 
 def _msgspec_decoder(kind: Any) -> Decode:
+    """Return a decoder that uses msgspec. Raise TypeError if it cannot handle `kind`."""
     decode = msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
-    # A decoder accepts any class, and would then reject every event.
+    # msgspec builds a decoder for any class, and would fail only later, for every event.
     for cls in _custom_classes(msgspec.inspect.type_info(kind), set()):
         if not (cls is object or is_model(cls) or is_pydantic_type(cls)):
             raise TypeError(
@@ -111,7 +122,7 @@ def _msgspec_decoder(kind: Any) -> Decode:
 
 
 def _custom_classes(info: object, seen: set[int]) -> list[type]:
-    """List the classes in a type's description that msgspec leaves to a hook."""
+    """List the classes in a `msgspec.inspect` description that msgspec cannot decode itself."""
     if isinstance(info, msgspec.inspect.CustomType):
         return [info.cls]
     if id(info) in seen:
@@ -125,6 +136,7 @@ def _custom_classes(info: object, seen: set[int]) -> list[type]:
 
 
 def _decode_custom(kind: Any, value: object) -> object:
+    """Decode a value whose type msgspec does not know, by passing it to pydantic as JSON."""
     if kind is object:
         return value
     encoded = msgspec.json.encode(value)

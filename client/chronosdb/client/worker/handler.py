@@ -72,7 +72,10 @@ T = TypeVar("T")
 def with_middleware(
     invoke: Callable[[Any], T], handler: Handler, middleware: Sequence[Middleware]
 ) -> Callable[[Any], T]:
-    """Wrap the calls of a handler in middleware of its own kind, with the first one outermost."""
+    """Return a function that calls `invoke(event)` inside `middleware`, the first outermost.
+
+    `invoke` and the middleware must be of the same kind: all async, or all blocking.
+    """
 
     def wrapped(event: Any) -> Any:
         job = Job(event, handler.topic, handler.group, handler.name)

@@ -45,7 +45,7 @@ class HandlerThread:
         #: Set when the latest call has returned; None before the first call.
         self._returned: anyio.Event | None = None
         self._ident = 0
-        #: Set when the running call has exceeded its timeout. The thread then takes no other.
+        #: Set when the running call has exceeded its timeout. The thread then gets no further call.
         self.timed_out = False
 
     @property
@@ -69,7 +69,7 @@ class HandlerThread:
             await self._returned.wait()
 
     def traceback(self) -> TracebackType | None:
-        """Return where the running call is now."""
+        """Return a traceback to the line that the running call is executing now."""
         frame = sys._current_frames().get(self._ident)  # noqa: SLF001 - documented
         trace = None
         while frame is not None and frame.f_code is not HandlerThread._call.__code__:
@@ -87,6 +87,7 @@ class HandlerThread:
             call()
 
     def _call(self, event: Delivery, result: Promise[object], returned: anyio.Event) -> None:
+        """In the thread: run the middleware and the handler, and tell the event loop the result."""
         forget_async_library()
         try:
             value = _not_coroutine(self._layers(SyncDelivery(self._bridge, event)), "middleware")
@@ -97,7 +98,11 @@ class HandlerThread:
         self._bridge.soon(returned.set)
 
     def _call_handler(self, event: SyncDelivery) -> object:
-        """Call the handler. Middleware sees a late return as a timeout, and cannot retry it."""
+        """Call the handler, and raise TimeoutError instead of returning after the timeout.
+
+        Middleware thus sees a late return as a timeout. If it then calls `call_next` again, the
+        handler does not run a second time.
+        """
         if not self.timed_out:
             value = _not_coroutine(self._handler.call(event, self._db), "handler")
             if not self.timed_out:
@@ -106,6 +111,7 @@ class HandlerThread:
 
 
 def _not_coroutine(value: object, what: str) -> object:
+    """Return `value`, unless it is a coroutine, which nothing in this thread would await."""
     if inspect.iscoroutine(value):
         value.close()
         raise TypeError(f"the {what} returned a coroutine: declare it `async def`")

@@ -10,15 +10,18 @@ import anyio
 
 from chronosdb.client.consuming.delivery import Delivery
 
-#: A delay up to this long is made up for, so that coarse timers do not lower the rate.
+#: If a start is late by up to this long, the next ones catch up. Otherwise coarse timers would
+#: lower the rate.
 _CATCH_UP_S: Final = 0.02
 
 
 class Intake:
-    """An iterator of deliveries that is shared by tasks that are cancelled together.
+    """An iterator of deliveries that all tasks of one handler share.
 
-    Only one task waits for the subscription, so an event does not wake all idle ones. Unlike a
-    fair lock, this lets a running task take the next event without a task switch.
+    Only one task at a time waits for the subscription, and the others are *parked*, so an event
+    does not wake every idle task. Unlike a fair lock, this lets a running task take the next event
+    without a task switch. The tasks must be cancelled together: a parked task that was cancelled
+    alone would not pass its turn on.
     """
 
     def __init__(
@@ -50,6 +53,7 @@ class Intake:
                 self._parked.pop().set()
 
     async def _paced(self, rate: float) -> Delivery:
+        """Return the next event once `rate` allows another start. A stop ends the wait."""
         # Wait before taking the event, so that waiting uses neither an attempt nor the timeout.
         with anyio.CancelScope(deadline=self._next_s):
             await self._stopping.wait()

@@ -20,7 +20,11 @@ _replaced: dict[int, Any] = {}
 def on_signals(
     numbers: Iterable[int], listener: Callable[[], None], *, replace: bool = False
 ) -> Iterator[None]:
-    """Call `listener` for signals that have no handler yet, or with `replace`, for all."""
+    """Call `listener` when one of the signals `numbers` arrives during the block.
+
+    A signal that already has a handler is left alone, unless `replace` is true. The previous
+    handlers are restored when the process's last such block ends.
+    """
     _listeners.append(listener)
     try:
         with suppress(ValueError):  # Only the main thread can set handlers.
@@ -40,6 +44,7 @@ def _notify(_number: int, _frame: object) -> None:
 
 
 def _restore() -> None:
+    """Put the previous signal handlers back, except where the application has since set its own."""
     with suppress(ValueError):
         for number, previous in _replaced.items():
             if signal.getsignal(number) is _notify:
@@ -47,5 +52,6 @@ def _restore() -> None:
         _replaced.clear()
 
 
-if hasattr(os, "register_at_fork"):  # A handler's process pool must still die on SIGTERM.
+# A forked child, as in a handler's process pool, must still die on SIGTERM.
+if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_restore)

@@ -42,11 +42,16 @@ def bind(function: Callable[..., object], name: str) -> Source:
         ) from None
     positional: list[Source] = []
     named: dict[str, Source] = {}
-    for one in parameters:
-        if one.default is one.empty and one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}:
-            source = _source(one, f"parameter {one.name!r} of {name}", is_async(function))
-            if one.kind is one.KEYWORD_ONLY:
-                named[one.name] = source
+    for parameter in parameters:
+        if parameter.default is parameter.empty and parameter.kind not in {
+            parameter.VAR_POSITIONAL,
+            parameter.VAR_KEYWORD,
+        }:
+            source = _source(
+                parameter, f"parameter {parameter.name!r} of {name}", is_async(function)
+            )
+            if parameter.kind is parameter.KEYWORD_ONLY:
+                named[parameter.name] = source
             else:
                 positional.append(source)
     if [*positional, *named.values()].count(_event) > 1:
@@ -67,6 +72,10 @@ def _event(event: object, _db: object) -> object:
 
 
 def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Source:
+    """Return the function that supplies one parameter: the event, the client or the payload.
+
+    A payload that cannot be decoded raises `Reject`, because a retry would fail in the same way.
+    """
     kind = parameter.annotation
     delivery, client = (Delivery, Client) if asynchronous else (SyncDelivery, SyncClient)
     if kind in (parameter.empty, Any, object, delivery):

@@ -26,7 +26,12 @@ UNWIND_S: Final = 3.0
 
 
 class Slot:
-    """Makes one call at a time. A timeout ends the slot, and a new one takes its place."""
+    """Makes one call of a handler at a time, through its middleware.
+
+    `invoke(event)` makes the call. `async def` middleware runs on the event loop, and `def`
+    middleware in the thread of a `def` handler. A timeout cancels `scope`, which cannot be used
+    again, so the consumer then replaces the slot with a new one.
+    """
 
     def __init__(
         self,
@@ -44,18 +49,25 @@ class Slot:
             self.thread = HandlerThread(handler, in_thread, new_bridge(), db)
             self._direct = self.thread.invoke
         self.invoke = with_middleware(self._limited if on_loop else self._direct, handler, on_loop)
-        #: Encloses all calls, because a new scope costs a third of an empty call.
+        #: One scope encloses all of the slot's calls, because a new scope for each would cost a
+        #: third as much as an empty call.
         self.scope = anyio.CancelScope()
-        #: Enclose the handler inside middleware, which sees their cancellation as TimeoutError.
+        #: The scopes around the handler itself, inside any async middleware. The middleware sees
+        #: their cancellation as a TimeoutError.
         self._inner: set[anyio.CancelScope] = set()
-        #: Whether the deadline has passed, and whether the handler was interrupted for it.
+        #: `expired`: the call's deadline has passed. `timed_out`: the handler was interrupted or
+        #: refused for that reason, inside async middleware.
         self.expired = self.timed_out = False
         self._trace: TracebackType | None = None
         #: The exception of the latest call.
         self.failure: BaseException | None = None
 
     def expire(self, now_s: float) -> None:
-        """Interrupt the running call, which has exceeded its timeout."""
+        """Interrupt the running call, which has exceeded its timeout.
+
+        With async middleware, only the handler is cancelled at first. The middleware gets
+        `UNWIND_S` to deal with the TimeoutError before it is cancelled too.
+        """
         self.expired = True
         if self.thread is not None:
             self.thread.timed_out = True
@@ -65,7 +77,7 @@ class Slot:
         self.scope.deadline = now_s + UNWIND_S
 
     def interrupted(self, cancellation: BaseException) -> None:
-        """Note where a cancellation found the call."""
+        """Keep the traceback of a cancellation, so that `error` can show where the call was."""
         self._trace = self._trace or cancellation.__traceback__
 
     def error(self) -> TimeoutError:
@@ -78,6 +90,7 @@ class Slot:
             self.thread.close()
 
     async def _limited(self, event: Delivery) -> object:
+        """Call the handler in a scope of its own, and turn a timeout into a TimeoutError."""
         if not self.expired:
             with anyio.CancelScope() as scope:
                 self._inner.add(scope)

@@ -27,7 +27,8 @@ from chronosdb.client.worker.slot import Slot
 from chronosdb.client.worker.turns import Lane, Seat, Turns
 from chronosdb.wire.errors import ChronosError
 
-#: A lease outlasts the handler's timeout by this long, so that the failure gets its reason.
+#: A lease outlasts the handler's timeout by this long. The worker's nack, which gives the reason
+#: for the failure, then arrives before the lease expires.
 _LEASE_MARGIN_S: Final = 5.0
 #: After the grace period, the last acks and releases get this long to reach a node.
 _LEAVE_S: Final = 1.0
@@ -50,7 +51,11 @@ class WorkerStatus:
 
 
 class Supervisor:
-    """The owner of a running worker's subscriptions and tasks."""
+    """Owns the subscriptions and tasks of one run of a worker.
+
+    To *drain* is to take no more events and let the running calls finish. Calls that are still
+    running after the grace period are cancelled, and their events are released.
+    """
 
     def __init__(
         self,
@@ -78,7 +83,7 @@ class Supervisor:
         self._stopping = anyio.Event()
         #: Encloses the handlers. Its deadline is the end of the grace period.
         self._scope = anyio.CancelScope()
-        #: Also encloses joining and leaving the groups, for which no node may answer.
+        #: Encloses joining and leaving the groups as well, which can hang if no node answers.
         self._outer_scope = anyio.CancelScope()
         self._subscriptions: list[Subscription] = []
         self._error: ChronosError | WorkerStuck | None = None
@@ -110,6 +115,7 @@ class Supervisor:
         log.info("stopped")
 
     async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
+        """Join each handler's group, consume until the worker has drained, and leave the groups."""
         lowest = min(handler.priority for handler in handlers)
         async with AsyncExitStack() as stack:
             for handler in handlers:
@@ -131,9 +137,11 @@ class Supervisor:
                     start=handler.start,
                     max_runtime=handler.timeout_s + _LEASE_MARGIN_S,
                     buffer_bytes=handler.buffer_bytes,
-                    # The next call can take the GIL before the previous one's ack is written.
+                    # The next call can hold the GIL before the previous call's ack is written, so
+                    # allow for the length of two calls.
                     max_stall=2 * (handler.timeout_s + _LEASE_MARGIN_S),
-                    # An urgent handler needs its next events at hand, or others would slip in.
+                    # A handler of higher priority needs its next events in the buffer already.
+                    # Otherwise other handlers would take its turns while it waits for them.
                     slots=handler.concurrency * (2 if handler.priority > lowest else 1),
                 )
                 self._subscriptions.append(await stack.enter_async_context(subscription))
@@ -147,10 +155,12 @@ class Supervisor:
                 self._consumers.clear()
                 if self._scope.cancelled_caught:
                     log.warning("the grace period is over: unfinished events were released")
-                # Handlers may have been slow to unwind.
+                # Handlers may have been slow to unwind, so the time to leave starts now at the
+                # earliest.
                 self._outer_scope.deadline = max(self._scope.deadline, self._now()) + _LEAVE_S
 
     async def _consume(self, handlers: Sequence[Handler]) -> None:
+        """Start each handler's tasks and its timeout timer, and wait until all tasks have ended."""
         async with (
             open_portal() as portal,
             background_tasks() as timers,
@@ -173,6 +183,10 @@ class Supervisor:
                     tasks.start_soon(self._serve, consumer, events, lane)
 
     async def _serve(self, consumer: Consumer, events: Intake, lane: Lane | None) -> None:
+        """Run one task of a handler.
+
+        After a fatal error, drain the worker; `run` then raises it.
+        """
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
                 await consumer.serve(own)
@@ -183,13 +197,19 @@ class Supervisor:
                 self._drain(self._grace_s)
 
     def _count_event(self) -> None:
+        """Count a call towards `max_events`, and begin to drain when the limit is reached."""
         assert self._events_left is not None
         self._events_left -= 1
         if not self._events_left:
             log.info("stopping: the event limit is reached")
-            self._drain(math.inf)  # Nothing waits for this stop, so no call is cut short.
+            # Nobody is waiting for this stop, so the running calls may take as long as they need.
+            self._drain(math.inf)
 
     def _drain(self, grace_s: float) -> None:
+        """Stop taking events, and give the running calls `grace_s` seconds to finish.
+
+        A later call can shorten the grace period, but not extend it.
+        """
         if not self._stopping.is_set() and grace_s < math.inf:
             log.info("stopping: running handlers have %g s to finish", grace_s)
         self._stopping.set()

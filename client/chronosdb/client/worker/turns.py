@@ -1,4 +1,8 @@
-"""A limit on the calls of all handlers together, and the order in which they get their turns.
+"""The limit of `Worker(concurrency=...)` on the calls of all handlers together.
+
+A *turn* is the permission to run one call. Each handler has a `Lane`, which stands in line for a
+turn while it has a buffered event. Each of the handler's tasks has a `Seat`, which holds the turn
+during the call.
 
 An event is taken only once its call can start. Until then it stays in the buffer, where it uses no
 attempt and can move to an idle member.
@@ -18,16 +22,18 @@ from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.worker.handler import Handler
 
-#: How soon to try again for a buffered event that cannot start, because it must run alone.
+#: How long a lane waits before it tries again to take a buffered event that could not start, such
+#: as one that must run alone.
 _BLOCKED_S: Final = 0.05
 
 
 class Turns:
-    """The free calls of a worker, and the line of handlers that have an event for one."""
+    """The state that all lanes share: the number of free turns, and the line for them."""
 
     def __init__(self, limit: int) -> None:
         self.free = limit
-        #: Each lane's place: by priority, and then by arrival.
+        #: The place of each waiting lane, as (negated priority, arrival number). The lowest is
+        #: first.
         self.line: dict[Lane, tuple[int, int]] = {}
         self.arrivals = count()
         self.changed = Signal()
@@ -36,7 +42,11 @@ class Turns:
 
 
 class Lane:
-    """A subscription's events, each with a turn that `end_turn` returns. One task at a time waits."""
+    """An iterator of one handler's events that takes a turn for each event that it yields.
+
+    The caller gives the turn back with `end_turn`. Only one task at a time may wait for an event,
+    which `Intake` ensures.
+    """
 
     def __init__(self, turns: Turns, handler: Handler, events: Subscription) -> None:
         self._turns = turns
@@ -73,7 +83,11 @@ class Lane:
                 await anyio.sleep(_BLOCKED_S)
 
     def end_turn(self) -> None:
-        """Free a call. The line moves only after this task has had the chance to join it."""
+        """Give back the turn of a finished call.
+
+        The waiting lanes wake only when the calling task yields, so it can first join the line
+        again and keep the advantage of its priority.
+        """
         self._running -= 1
         self._turns.free += 1
         self._turns.changed.fire()
@@ -82,7 +96,7 @@ class Lane:
                 inbox.maybe_idle.set()
 
     async def _wait_for_turn(self) -> None:
-        """Wait until this lane is first and a call is free, or the subscription is closed."""
+        """Wait until this lane is first in line and a turn is free, or the subscription closes."""
         turns = self._turns
         inbox = self._inbox
         inbox.waiting += 1  # Otherwise a long wait would look like a stalled application.
@@ -95,7 +109,11 @@ class Lane:
             inbox.waiting -= 1
 
     async def _take(self) -> Delivery | None:
-        """Reserve a call first, because `receive` can yield to a lane of a higher priority."""
+        """Take a turn and a buffered event. If no event can start, give the turn back.
+
+        The turn is taken first, because `receive` can yield to a lane of higher priority, which
+        would otherwise take the same turn.
+        """
         self._running += 1
         self._turns.free -= 1
         event = None
@@ -107,7 +125,10 @@ class Lane:
         return event
 
     def _keep_place(self) -> None:
-        """Stand in line for the handler's next task, so that no lower priority slips in first."""
+        """Join the line again at once if the handler has another event and a task free for it.
+
+        That task has yet to wake up, and a handler of lower priority must not get ahead meanwhile.
+        """
         has_task = self._running < self._handler.concurrency and self._handler.rate is None
         if has_task and self._inbox.credits.buffered:
             self._join_line()
@@ -117,7 +138,7 @@ class Lane:
 
 
 class Seat:
-    """The events of one task, which holds each one's turn until it asks for the next."""
+    """One task's iterator of events. It holds an event's turn until the task asks for the next."""
 
     def __init__(self, lane: Lane, events: AsyncIterator[Delivery]) -> None:
         self._lane = lane

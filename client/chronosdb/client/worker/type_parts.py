@@ -15,18 +15,22 @@ from chronosdb.wire.pydantic_values import is_pydantic_type
 
 
 def parts_of(kind: Any) -> list[Any]:
-    """List a type with the types, constraints and field defaults in it, except inside models."""
+    """List `kind` and all types, constraints and field defaults nested in it.
+
+    A pydantic model is listed, but its fields are not.
+    """
     found = {}
     todo = [kind]
     while todo:
-        one = todo.pop()
-        if id(one) not in found:
-            found[id(one)] = one
-            todo += _children(one)
+        part = todo.pop()
+        if id(part) not in found:
+            found[id(part)] = part
+            todo += _children(part)
     return list(found.values())
 
 
 def _children(kind: Any) -> list[Any]:
+    """Return the parts that `kind` contains directly; see `parts_of`."""
     if (origin := get_origin(kind)) is not None:
         return [] if origin is Literal else [origin, *get_args(kind)]
     if not isinstance(kind, type):
@@ -35,7 +39,8 @@ def _children(kind: Any) -> list[Any]:
     if dataclasses.is_dataclass(kind):
         children += [field.default for field in dataclasses.fields(kind)]
     if has_fields(kind):
-        with suppress(NameError):  # The decoder reports it, unless it can resolve the name.
+        # The decoder reports an undefined name later, unless it can resolve the name itself.
+        with suppress(NameError):
             children += get_type_hints(kind, include_extras=True).values()
     return children
 
@@ -73,7 +78,7 @@ def is_constraint(part: object) -> bool:
 
 
 def other_encodings(parts: list[Any]) -> list[str]:
-    """Name the encodings that a type declares, except the one that `json=` writes."""
+    """List the encodings that `parts` declare, other than the base64 that `json=` writes."""
     pydantic = sys.modules["pydantic"]
     has_bytes = any(part is bytes for part in parts)
     found = set()
@@ -88,7 +93,10 @@ def other_encodings(parts: list[Any]) -> list[str]:
 
 
 def shadowed_fields(parts: list[Any]) -> list[str]:
-    """Name the fields whose alias is the name of another field, under which `json=` writes that one."""
+    """List the fields whose alias is the name of another field of the same class.
+
+    `json=` writes fields by name, so such a field would read the other field's value.
+    """
     found = []
     for kind in filter(has_fields, parts):
         with suppress(NameError):
@@ -110,7 +118,11 @@ def has_own_config(part: object) -> bool:
 
 
 def needs_pydantic(part: Any) -> bool:
-    """Return whether msgspec would skip or refuse this part of a type. It can call a model."""
+    """Tell whether msgspec would ignore or refuse this part of a type.
+
+    A pydantic model alone does not count, because our hook lets msgspec decode it. A union of a
+    model with another type than None does count.
+    """
     if is_union(part):
         members = [one for one in get_args(part) if one is not type(None)]
         return len(members) > 1 and any(map(is_model, members))

@@ -40,9 +40,11 @@ _MAX_CONCURRENCY: Final = 10_000
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 #: The default number of events that are buffered besides those being handled.
 _PREFETCH: Final = 256
-#: The same for a fair group, whose node may be too old to send only what can start soon.
+#: The prefetch of a fair group. It is small, because an old node may send more events than can
+#: start soon.
 _FAIR_PREFETCH: Final = 8
-#: Buffered events can start in a burst, so a handler with a `group_rate` buffers only this long.
+#: Buffered events can start in a burst, so a handler with a `group_rate` buffers only the events of
+#: this many seconds.
 _GROUP_RATE_BUFFER_S: Final = 0.1
 #: By default, a handler may lose all its threads once, and this many more.
 _SPARE_THREADS: Final = 16
@@ -51,10 +53,10 @@ _shared_middleware: Final = Registry[Middleware]()
 
 
 def add_worker_middleware(function: Middleware) -> Callable[[], None]:
-    """Give all workers that start from now on this middleware, before their own.
+    """Register middleware for all workers that start from now on. It runs outside their own.
 
     Returns:
-        A function that removes it. See `Worker.middleware` for the rest.
+        A function that removes the middleware again. See also `Worker.middleware`.
     """
     return _shared_middleware.add(function)
 
@@ -153,7 +155,8 @@ class Worker:
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
         prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
-        if mode == "fair":  # A key that has just appeared waits behind the buffer.
+        # A new key's events wait behind the whole buffer, so keep the buffer small.
+        if mode == "fair":
             prefetch = min(prefetch, max(concurrency, _FAIR_PREFETCH))
         if group_rate is not None:
             check_control("rate", group_rate, "group_rate")
@@ -280,6 +283,7 @@ class Worker:
         max_events: int | None = None,
         on_call: Callable[[CallReport], None] | None = None,
     ) -> Iterator[Supervisor]:
+        """Create the supervisor of one run, and let `stop` and `status` find it meanwhile."""
         if not isinstance(db, Client):
             raise TypeError("a worker needs the async client: use `async with connect(...) as db`")
         if not self._handlers:
