@@ -24,9 +24,9 @@ from chronosdb.wire.limits import MAX_LABEL_CHARS
 
 #: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
-#: Nodes from this feature level on tell buffered events from started ones.
+#: From this feature level on, a node distinguishes buffered events from started ones.
 _COOPERATIVE_LEVEL: Final = 1
-#: Nodes from this feature level on accept a nack that does not count.
+#: From this feature level on, a node accepts a nack that does not count as a failed attempt.
 _POSTPONING_LEVEL: Final = 2
 
 
@@ -40,7 +40,7 @@ class SubscriptionOptions:
     start: str | int
     #: Identifies the member across nodes. Always set, since a standalone node may become a cluster.
     member: str
-    #: See `Subscribe`.
+    #: These and the following fields are explained in `wire.messages.Subscribe`.
     buffer_bytes: int = 0
     stall_ms: int = 0
     host: str = ""
@@ -52,7 +52,8 @@ class SubscriptionOptions:
 class Source(NamedTuple):
     """The origin of delivered events, which is sent back to the node with their ack.
 
-    It consists of the partition and the time when the consumer group was created or last reset.
+    It consists of the partition and the group's generation, which changes whenever positions
+    repeat, as after a reset. The generation travels as `since_ms`.
     """
 
     partition: int
@@ -76,7 +77,8 @@ class Attachment:
         self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
         #: Whether leases can move from and to this node.
         self.can_resume = connection.welcome.feature_level >= m.HeldLeases.level
-        #: The node's leader epoch by partition, and the partitions that have a later leader.
+        #: `epochs`: this node's leader epoch in each partition. `deposed`: the partitions for which
+        #: another node has since announced a later epoch.
         self.epochs: dict[int, int] = {}
         self.deposed: set[int] = set()
         #: Whether an idle handler was reported since the last delivery.
@@ -85,14 +87,15 @@ class Attachment:
         self.detached = False
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
-        #: None unless starts are announced to this node.
+        #: Announces to the node which events are about to start. None if the subscription has no
+        #: `slots`, or the node is too old.
         self.starts: Starts | None = None
         #: How long the delivery that is being read has waited since the node sent it.
         self.age_s = 0.0
         self.subscription = subscription
         #: The runs and response future of each Ack that is queued but not yet encoded.
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
-        #: The futures of those that a caller waits for.
+        #: The response futures of the queued Acks that a caller waits for.
         self._awaited: set[ResponseFuture] = set()
         #: The credits and bytes for the next Credit message, and whether it is queued.
         self._granting = self._freed_bytes = 0
@@ -113,7 +116,11 @@ class Attachment:
         *,
         holds_nothing: bool,
     ) -> ResponseFuture:
-        """Join the consumer group; see `Connection.bind` for the callbacks."""
+        """Join the consumer group, and let the node send `credits_` events.
+
+        `sink` and `leave` are passed to `Connection.bind`. `holds_nothing` tells the node that it
+        need not wait for this consumer to report its leases.
+        """
         self._buffer_bytes = options.buffer_bytes
         self.connection.bind(self.subscription, sink, leave)
         return self.connection.send_request(
@@ -154,7 +161,10 @@ class Attachment:
             self.connection.send_one_way(self._make_credit)
 
     def free(self, nbytes: int) -> None:
-        """Tell the node that a batch has left the buffer. Small amounts wait for the next grant."""
+        """Tell the node that `nbytes` of its events have left the buffer.
+
+        The amount goes with the next grant of credits, or at once if it reaches half of the buffer.
+        """
         self._freed_bytes += nbytes
         if 0 < self._buffer_bytes <= 2 * self._freed_bytes:
             self.grant(0)
@@ -215,7 +225,7 @@ class Attachment:
         )
 
     def release(self, source: Source, runs: list[Run], attempt: int, cause: m.ReleaseCause) -> None:
-        """Return events to the group, now or after an outage."""
+        """Return events to the group without waiting. During an outage, the request is repeated."""
         partition, since_ms = source
 
         def release(request: int) -> m.Release:
@@ -226,7 +236,11 @@ class Attachment:
         self.insist(partition, lambda: self.connection.send_request(release))
 
     def insist(self, partition: int, send: Callable[[], ResponseFuture]) -> None:
-        """Send a request that ends leases, until the node takes it or leads in another epoch."""
+        """Send a request that ends leases, and repeat it after each temporary error.
+
+        The repeats stop once the connection is lost or the partition's leader epoch changes,
+        because the request was meant for that epoch's leases.
+        """
         epoch = self.epochs.get(partition)
 
         def applies() -> bool:
@@ -236,7 +250,7 @@ class Attachment:
         self._refusals.send(send, applies)
 
     def claim(self, source: Source, runs: list[Run], attempt: int) -> ResponseFuture:
-        """Announce that events are about to be handed to the application."""
+        """Ask the node whether events may start. The response lists those that may."""
         partition, since_ms = source
         return self.connection.send_request(
             lambda request: m.Claim(
@@ -245,7 +259,10 @@ class Attachment:
         )
 
     def report_buffered(self, serial: int, runs: list[Run]) -> None:
-        """Answer an inquiry. The node takes the events that do not fit as started."""
+        """Answer `Inquire` with the events that are still buffered.
+
+        At most `MAX_RUNS` ranges fit in the message. The node treats any others as started.
+        """
         packed = encode_runs(runs[:MAX_RUNS])
         self.connection.send_one_way(lambda: m.Buffered(self.subscription, serial, packed))
 
@@ -274,6 +291,7 @@ class Attachment:
             self.connection.send_one_way(lambda: m.Idle(self.subscription))
 
     def _make_credit(self) -> m.Credit:
+        """Build a Credit message from everything granted and freed since the previous one."""
         credit = m.Credit(self.subscription, self._granting, self._freed_bytes)
         self._granting = 0
         self._freed_bytes = 0

@@ -50,7 +50,7 @@ class BackgroundAcks:
             reply.then(partial(self._on_response, reply))
 
     def unconfirmed(self, source: Source) -> list[Run]:
-        """Return the events of one source whose ack no node has confirmed."""
+        """Return the events of `source` whose background ack no node has confirmed yet."""
         sent = [run for of, runs in self._sent.values() if of == source for run in runs]
         return sent + self._unsent.get(source, [])
 
@@ -66,7 +66,8 @@ class BackgroundAcks:
 
     async def flush(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` seconds for all acks to be confirmed."""
-        # Repeating one ack as awaited makes its partition commit the earlier ones at once.
+        # A node may delay background acks. Repeat one per partition as an ordinary ack, which makes
+        # the partition commit the earlier ones at once too.
         for source, runs in dict(self._sent.values()).items():
             if (attachment := self._attached(source.partition)) is not None:
                 attachment.ack(source, runs[-1:])
@@ -77,6 +78,7 @@ class BackgroundAcks:
         logger.warning("acks were not confirmed within %g s; events may be redelivered", timeout_s)
 
     def _postpone(self, source: Source, runs: list[Run]) -> None:
+        """Keep acks that could not be delivered for `run` to retry."""
         self._unsent[source] += runs
         self._postponed.fire()
 

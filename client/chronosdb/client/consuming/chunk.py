@@ -12,12 +12,14 @@ from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
 
-#: Delivery states: unsettled, acked or nacked or released, and lease lost.
+#: The values of `Chunk.marks`. An OPEN event is not settled yet. A SETTLED one was acked, nacked or
+#: released. An EXPIRED one has lost its lease.
 OPEN: Final = 0
 SETTLED: Final = 1
 EXPIRED: Final = 2
 
-#: The suspicion levels of events that need a claim, and that must also run alone; see `DeliverSuspects`.
+#: The values of `Chunk.suspicion` other than 0. A CLAIMED event must be claimed before it starts,
+#: and an ISOLATED one must also run alone. See `DeliverSuspects`.
 CLAIMED: Final = 1
 ISOLATED: Final = 2
 
@@ -62,14 +64,16 @@ class Chunk:
         self.attachment = attachment
         #: The credits that the events use. They stay with the node that delivered them.
         self.account = attachment.account
-        #: The number of the first event among those of `starts`, which announces them.
+        #: If starts are announced to the node: the object that does so, and the number that it
+        #: gives to this chunk's first event.
         self.starts = attachment.starts
         self.number = 0 if self.starts is None else self.starts.received
-        #: Whether only the started events have kept their leases.
+        #: Set once the leases have moved to another node or connection. Only the events that had
+        #: started keep theirs.
         self.has_moved = False
         self.partition = message.partition
         self.sent_ms = message.sent_ms
-        #: The group's incarnation. Acks must not count after a group reset.
+        #: The group's generation. Acks carry it, so that they do not count after a group reset.
         self.since_ms = message.since_ms
         #: When the group was created or last reset.
         self.reset_ms = getattr(message, "reset_ms", 0) or message.since_ms
@@ -94,13 +98,18 @@ class Chunk:
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
         self.reserved: set[int] = set()
-        #: The events inside a `with` block. Other threads may add to it.
+        #: The events whose leases are renewed up to `max_runtime`, such as those inside a `with`
+        #: block. Other threads may add to it.
         self.running: set[int] = set()
-        #: The events whose transaction was cancelled. Their enclosing block must not ack them.
+        #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
+        #: block must not ack them.
         self.aborted: frozenset[int] = frozenset()
 
     def narrowed(self, start: int, stop: int) -> Chunk:
-        """Drop all events of a new chunk but those at [start, stop), and return the chunk."""
+        """Drop all events but those at indices [start, stop), and return this chunk.
+
+        This is only for a chunk that is not in the inbox yet.
+        """
         self.lose(0, start)
         self.lose(stop, self.end)
         self.handed = start
@@ -109,7 +118,7 @@ class Chunk:
         return self
 
     def set_attempt(self, index: int, attempt: int) -> None:
-        """Let an event continue under the lease of a later delivery."""
+        """Change an event's attempt number, so that it continues under a later delivery's lease."""
         if self.attempts.readonly:
             self.attempts = memoryview(bytearray(self.attempts)).cast("H")
         self.attempts[index] = attempt
@@ -174,7 +183,11 @@ class Slice(NamedTuple):
         return [Slice(self.chunk, index, index + 1) for index in range(self.start, self.stop)]
 
     def was_left_behind(self, holder: Attachment | None) -> bool:
-        """Tell whether an event's lease ended before `holder` took over the partition.
+        """Tell whether any of these events lost its lease in a change of leader or connection.
+
+        `holder` is the subscription that serves the partition now. It may have a lease on such an
+        event, even with the same attempt number. But that lease belongs to another delivery, so a
+        request about this one must not use it.
 
         A lease that `holder` has on such an event, even with the same attempt, is another delivery.
         """

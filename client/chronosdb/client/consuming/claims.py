@@ -1,7 +1,7 @@
 """Claims: asking the node before a handler starts an event.
 
-An event needs that if it may have crashed a consumer, if its key has a rate, or if its lease may have
-ended before it was read.
+An event needs a claim if it may have crashed a consumer, if its key has a rate limit, or if its
+lease may have ended before the client read the delivery. Such an event is called a *suspect*.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ from chronosdb.wire.errors import ChronosError
 async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     """Claim the suspects among events just taken, and return the events that may be started.
 
-    The other events are given up, and so are all of them if the call is cancelled.
+    Events that the node refuses are dropped. Those that can no longer start, as when they expired
+    meanwhile, are released. If the call is cancelled, all of them are released.
     """
     asked_s = anyio.current_time()
     for chunk, start, stop in slices:

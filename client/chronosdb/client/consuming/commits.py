@@ -1,7 +1,7 @@
 """Sends a subscription's commits, merging concurrent ones of a partition into one request.
 
-A merged request is one larger transaction. If the node refuses it, each part is sent again alone,
-so that one lost lease or stuck target does not fail the others.
+A merged request is one larger transaction. If the node refuses it, each transaction is sent again
+by itself, so that one lost lease or stuck target does not fail the others.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from chronosdb.wire.errors import (
 from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
 from chronosdb.wire.reuse import transact_kind
 
-#: Limits of a merged request. Even if each effect has its own topic, the request is valid.
+#: The limits of a merged request. They keep it valid even if each effect has its own topic.
 _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
 _MERGED_BYTES: Final = 1024 * 1024
 #: Errors which prove that an attempt committed nothing.
@@ -48,7 +48,7 @@ _REFUSALS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
 
 
 class _Refused(Exception):
-    """A merged request was certainly not committed."""
+    """The node refused a merged request, so none of its transactions was committed."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,8 @@ class CommitSender:
     ids: IdGenerator
     options: SubscriptionOptions
     membership: Membership
-    #: The unsent requests. Invariant: each queue has a task.
+    #: The requests that wait to be sent, by connection and partition. Invariant: each queue has a
+    #: task that runs `_drain`.
     _queues: dict[tuple[Attachment, Source], deque[_Merged]] = field(default_factory=dict)
 
     async def commit(self, slices: Sequence[Slice], effects: EffectList) -> m.Committed:
@@ -104,18 +105,22 @@ class CommitSender:
         return merged.outcome or await self._send(slices, [effects], is_merged=False)
 
     async def _drain(self, key: tuple[Attachment, Source]) -> None:
+        """Send one queue's requests one at a time. New commits merge while they wait."""
         queue = self._queues[key]
         try:
             while queue:
                 merged = queue.popleft()
                 await self._send_merged(merged)
                 if isinstance(merged.outcome, m.Failed):
-                    return  # During an outage, the rest must not wait for one another's timeouts.
+                    # Wake the remaining callers to send their own requests. In an outage, they
+                    # would otherwise wait for one timeout after another.
+                    return
         finally:
             for merged in self._queues.pop(key):
                 merged.done.set()
 
     async def _send_merged(self, merged: _Merged) -> None:
+        """Send a merged request, and wake its callers with the outcome."""
         try:
             if slices := [part for some in merged.parts.values() for part in some]:
                 merged.outcome = await self._send(slices, list(merged.parts), is_merged=True)
@@ -132,6 +137,11 @@ class CommitSender:
     async def _send(
         self, slices: Sequence[Slice], lists: Sequence[EffectList], *, is_merged: bool
     ) -> m.Committed:
+        """Send one commit with retries. All attempts have the same id, so it is applied once.
+
+        If the retries outlast the topic's dedup window, the node may have forgotten the id. A lost
+        lease then proves nothing, so it is reported as a Timeout.
+        """
         leases = _leases(slices)
         token = self.ids.token()
         effects = EffectList.encode(lists)
@@ -154,7 +164,9 @@ class CommitSender:
                 )
                 return await cluster.response(where, connection, reply, m.Committed)
             except _REFUSALS:
-                if is_merged and attempts == 1:  # A later refusal proves nothing about the first.
+                # Only a refusal of the first attempt proves that nothing was committed. Before a
+                # later one, an earlier attempt may have succeeded.
+                if is_merged and attempts == 1:
                     raise _Refused from None
                 raise
 
@@ -173,18 +185,25 @@ class CommitSender:
     async def _route(
         self, slices: Sequence[Slice], where: Partition
     ) -> tuple[Connection, int | None]:
-        """Return the connection to the leader, and the subscription there that has the leases."""
+        """Return the connection to the leader, and the number of the subscription with the leases.
+
+        The number is None if the leader has no such subscription.
+        """
         with suppress(LeaseLost):
             holder = await self.membership.lease_holder(slices[0].chunk)
             is_leader = holder is self.membership.attached(where.number)
             if is_leader and not any(part.was_left_behind(holder) for part in slices):
                 return holder.connection, holder.subscription
-        # The leases are gone, but an earlier attempt may have been committed.
+        # The leases are gone. Ask anyway, because an earlier attempt may have been committed.
         return await self.cluster.connection(where), None
 
 
 def _leases(slices: Sequence[Slice]) -> memoryview:
-    """Encode the leases of deliveries. Raise LeaseLost if they cannot all be held."""
+    """Encode the leases of deliveries as (start, stop, attempt) ranges of positions.
+
+    Raise LeaseLost if the consumer cannot hold them all: an event is settled, an event occurs
+    twice, or the events came from different connections or generations.
+    """
     if any(SETTLED in chunk.marks[start:stop] for chunk, start, stop in slices):
         raise LeaseLost(
             "the transaction was not committed, because its event had already been acked, nacked or"

@@ -11,7 +11,7 @@ from typing import Final
 
 from chronosdb.wire.errors import ProtocolError
 
-#: A node has plenty of credits if they are this many times the free ones.
+#: A node gets no further credits while it has at least this many times the number of spare ones.
 _PLENTY: Final = 32
 
 
@@ -162,9 +162,10 @@ class Credits:
     def next_grant(self, account: NodeCredits) -> int:
         """Reserve the flow-control credits to send to a node now; return their number, possibly 0.
 
-        While only a few credits are free, return 0 so that the node later delivers a larger batch.
-        There is no such delay if the client's buffer holds no events, or if the node has neither
-        credits nor buffered events. A node that has plenty is not sent a message for a few more.
+        Return 0 while only a few credits are spare, so that the node later delivers a larger batch.
+        This does not apply if the client's buffer is empty, or if the node has neither credits nor
+        buffered events. Also return 0 if the node has so many credits that a few more are not worth
+        a message.
         """
         spare = self.spare
         if spare * _PLENTY <= account.granted:

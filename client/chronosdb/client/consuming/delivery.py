@@ -21,14 +21,14 @@ from chronosdb.wire.limits import MAX_EXTEND_MS
 class Settler(Protocol):
     """The interface through which a delivered event is acked, nacked or given more time."""
 
-    #: Whether a worker settles the events whose handlers fail.
+    #: Whether the subscription belongs to a worker, which itself settles the events that fail.
     supervised: bool
 
     async def claim(self, event: Slice) -> bool:
         """Tell the node that a reserved event is about to start, and return whether it may."""
 
     async def ack_if_leased(self, event: Slice) -> bool:
-        """Acknowledge a delivery unless its lease has ended, and tell whether it had not."""
+        """Ack a delivery if its lease still holds, and return whether its work may start."""
 
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge deliveries and wait until the ack is durable."""
@@ -82,7 +82,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def since_ms(self) -> int:
         """When the group was created or last reset, in epoch ms. A reset repeats positions.
 
-        So does a restore, which therefore moves this time back by less than a second.
+        A restore repeats positions too, so it moves this time back by less than a second.
         """
         return self._chunk.reset_ms
 
@@ -134,7 +134,10 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         return self._start_locally() or await self._settler.claim(self._slice)
 
     def _start_locally(self) -> bool:
-        """Start the event if that needs no request, and tell whether it did. Thread-safe."""
+        """Start the event if that needs no request to the node, and return whether it started.
+
+        This may be called from any thread.
+        """
         chunk = self._chunk
         index = self._index
         is_reserved = index in chunk.reserved
@@ -144,7 +147,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         if is_reserved and chunk.starts and not chunk.starts.try_start(chunk.number + index):
             return False
         chunk.reserved.discard(index)
-        # The event loop may be giving up the reserved events just now. Only it can tell then.
+        # The event loop may be giving up the reserved events just now, in `Inbox.move`. Only the
+        # loop can tell whether this one was among them, so let the caller ask there.
         return not (is_reserved and chunk.has_moved)
 
     async def ack(self) -> None:
@@ -244,7 +248,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         if error is None:
             await self._settler.finish(self._slice)
         elif self._settler.supervised:
-            # Only the worker can tell a timeout from a shutdown.
+            # Leave the event to the worker, which alone can tell a timeout from a shutdown.
             self._chunk.aborted |= {self._index}
         elif isinstance(error, Exception):
             try:
@@ -324,6 +328,7 @@ class DeliveryBatch(Sequence[Delivery]):
         return Delivery(*self._place(range(len(self))[index]), self._settler)
 
     def _place(self, number: int) -> tuple[Chunk, int]:
+        """Return the chunk of the batch's event number `number`, and the event's index there."""
         which = bisect_right(self._ends, number)
         chunk, _, stop = self._slices[which]
         return chunk, stop - (self._ends[which] - number)

@@ -26,7 +26,12 @@ from chronosdb.wire.errors import ChronosError
 
 
 class Inbox:
-    """A closable queue of deliveries from one or more nodes."""
+    """A subscription's buffer of deliveries from all nodes, with their credits and leases.
+
+    Chunks enter through `receive`, and the application removes events with `take`. An event keeps
+    its credit until it is settled or loses its lease. The inbox also enforces the rules for
+    starting an event: it may need an announcement to the node first, or have to run alone.
+    """
 
     def __init__(
         self,
@@ -37,14 +42,16 @@ class Inbox:
     ) -> None:
         #: How many events the application works on at once; 0 if it does not say.
         self._slots = slots
-        #: Fires when starts are being announced, which is then watched for a while.
+        #: Fires when an announcement of starts is prepared. `Membership._watch_starts` then watches
+        #: it.
         self.announcing = Signal()
         #: Tells whether an application that waits for an event could also start it.
         self.has_free_slot: Callable[[], bool] = lambda: True
         self.credits = Credits(capacity)
         self.leases = Leases(max_runtime_s)
         self.activity = ActivityTracker()
-        #: Invariant: each has an event not yet handed out; such events total `credits.buffered`.
+        #: The buffer. Invariant: each chunk has an event that is not handed out yet, and such
+        #: events total `credits.buffered`.
         self._chunks: deque[Chunk] = deque()
         #: Set when the application wants no more events. It can still settle those that it has.
         self.closing = ThreadSafeFlag()
@@ -57,7 +64,7 @@ class Inbox:
         self._lease_s = 0.0
         #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
         self._shortened = Signal()
-        #: The number of application tasks that wait for an event, and `_watcher` if it is set.
+        #: The number of application tasks that wait for an event, plus 1 if `_watcher` is set.
         self.waiting = 0
         self._watcher: Callable[[], object] | None = None
         #: Whether the application found no event when it last asked. It may poll instead of waiting.
@@ -69,7 +76,8 @@ class Inbox:
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
         self.refusals = Refusals()
-        #: Grants the nodes credits that became free without the application's doing.
+        #: Called when credits became free without an action of the application, to grant them
+        #: again.
         self.on_freed: Callable[[], None] = lambda: None
 
     @property
@@ -91,7 +99,10 @@ class Inbox:
         self.leases.orphans.update(chunk for chunk in self.leases if chunk.account is account)
 
     def drop_from(self, starts: Starts, first: int) -> None:
-        """Discard the unstarted events that a node has taken back, from the number `first` on."""
+        """Discard the unstarted events that a node has taken back.
+
+        `starts` numbers that node's events, and those from number `first` on are affected.
+        """
         for chunk in self.leases:
             if chunk.starts is not starts or (cut := max(0, first - chunk.number)) >= chunk.end:
                 continue
@@ -105,7 +116,11 @@ class Inbox:
             self._free(chunk, sum(chunk.lose(index, index + 1) for index in unstarted))
 
     def prepare_starts(self, limit: int) -> bool:
-        """Announce the next events if `take` has to wait for that, and return whether it has to."""
+        """Prepare the start of the next buffered events, and return whether `take` must wait.
+
+        It must if they have not been announced to their node, or if that node has not been heard
+        from recently; see `Starts`.
+        """
         if not self._chunks or (starts := (chunk := self._chunks[0]).starts) is None:
             return False
         number = chunk.number + chunk.handed
@@ -116,24 +131,25 @@ class Inbox:
         return True
 
     def starts_ready(self) -> None:
-        """Wake the tasks that wait for an announcement."""
+        """Wake the tasks that wait to take an event, because more events may start now."""
         self._notify()
 
     def defer(self, starts: Starts) -> None:
-        """Let the events of other nodes go before those of a node that does not answer."""
+        """Move the events of a node that does not answer to the back of the buffer."""
         self._chunks = deque(sorted(self._chunks, key=lambda chunk: chunk.starts is starts))
         self._notify()
 
     async def changed(self) -> None:
-        """Wait until events arrive, may start or end, without counting as idle."""
+        """Wait for any change to the buffer. Unlike `wait`, this does not count as being idle."""
         await self._changed.wait()
 
     def move(self, chunk: Chunk, attachment: Attachment) -> dict[int, float]:
-        """Move the live leases of a batch's started events to another node, and give up the others.
+        """Move the leases of a chunk's started events to `attachment`, and give up its others.
 
-        Return the seconds that are left of each lease, by the index of its event.
+        Return the seconds that are left of each moved lease, by the index of its event.
         """
-        chunk.has_moved = True  # First, because another thread may be starting a reserved event.
+        # Set this first, because another thread may be starting a reserved event.
+        chunk.has_moved = True
         if chunk.handed < chunk.end:
             self._release_from(chunk, chunk.handed)
         unstarted = [i for i in sorted(chunk.reserved | chunk.claiming) if chunk.marks[i] == OPEN]
@@ -147,7 +163,7 @@ class Inbox:
         return kept
 
     def release(self, chunk: Chunk, indices: Iterable[int], cause: m.ReleaseCause) -> None:
-        """Return events that were taken to the group, unless they are settled or timed out."""
+        """Return events that the application took to the group, unless they are no longer open."""
         unsettled = [index for index in indices if chunk.marks[index] == OPEN]
         chunk.release(unsettled, cause)
         self.settle([Slice(chunk, *run) for run in runs_of(unsettled)])
@@ -179,7 +195,10 @@ class Inbox:
         )
 
     def release_moved(self, is_current: Callable[[Chunk], bool]) -> None:
-        """Give up the buffered events of former leaders, which the new ones may withdraw."""
+        """Release the buffered chunks for which `is_current` is false.
+
+        These came from a former leader, and the new leader may withdraw their events.
+        """
         for chunk in [chunk for chunk in self._chunks if not is_current(chunk)]:
             self._release_from(chunk, chunk.handed)
 
@@ -212,7 +231,9 @@ class Inbox:
 
     async def wait(self) -> None:
         """Wait until `take` may have events to return, or the subscription is closed."""
-        if self.leases.stale:  # Reclaim the credits of expired leases now.
+        # Every lease has expired, and the periodic checks have paused. Wake them, to free the
+        # credits.
+        if self.leases.stale:
             self.leases.stale = False
             self._notify()
         self.maybe_idle.set()
@@ -223,7 +244,10 @@ class Inbox:
             self.waiting -= 1
 
     def watch(self, callback: Callable[[], object], *, ready: bool) -> None:
-        """Call `callback` once, when `wait` would return, or now if `ready`. Drop an earlier one."""
+        """Call `callback` once, when `wait` would return, or at once if `ready` is true.
+
+        This replaces any earlier callback.
+        """
         self.waiting += self._watcher is None
         self._watcher = callback
         self._unserved = False
@@ -235,14 +259,17 @@ class Inbox:
     def take(self, limit: int, now_s: float, *, reserves: bool = False) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries that may be started now.
 
-        An application that `reserves` them announces each one when it starts it.
+        It stops at an event that has not been announced, or that must wait to run alone. Events
+        past their lease or their expiry time are skipped. With `reserves`, no announcement is
+        needed yet, because `Delivery.start` makes it later.
         """
         self.activity.record()
         taken: list[Slice] = []
         while limit and self._chunks and self._isolated is None:
             chunk = self._chunks[0]
             start, stop = chunk.handed, min(chunk.handed + limit, chunk.end)
-            if self.leases.buffer_expired(chunk, now_s):  # The event loop was blocked.
+            # The leases ran out without renewal, as when the event loop was blocked.
+            if self.leases.buffer_expired(chunk, now_s):
                 self._truncate(chunk, start)
                 continue
             if chunk.batch.expiry_len:
@@ -334,7 +361,12 @@ class Inbox:
         chunk.attachment.clock.doubt()
 
     def _isolate(self, chunk: Chunk, start: int, stop: int) -> int:
-        """Return where a slice must end so that an event that has to run alone does so."""
+        """Shorten the range [start, stop) so that an event that must run alone does so.
+
+        Return the new stop. The range ends before such an event. If the event comes first, the
+        range is that event alone, or is empty while another event is held or the isolation lock is
+        taken.
+        """
         index = chunk.suspicion.find(ISOLATED, start, stop)
         if index != start:
             return stop if index < 0 else index
@@ -349,6 +381,7 @@ class Inbox:
             self._isolation.release()
 
     def _release_from(self, chunk: Chunk, start: int) -> None:
+        """Return a chunk's buffered events from index `start` on to the group."""
         chunk.release(range(start, chunk.end), "unstarted")
         self._truncate(chunk, start)
 
@@ -374,6 +407,7 @@ class Inbox:
                 self._notify()
 
     def _notify(self) -> None:
+        """Wake all tasks that wait on this inbox, and call the `watch` callback if there is one."""
         self._changed.set()
         self._changed = anyio.Event()
         if self._watcher is not None:

@@ -1,8 +1,8 @@
 """Events whose `with` block or transaction was cancelled.
 
 A timeout around the block is a failed attempt, and a shutdown is not. Both arrive as the same
-exception, so the event is held until the application shows which it was: it goes on consuming, or
-it ends its subscription.
+exception, so we hold the event until the application shows which it was. If it goes on consuming,
+the event is nacked. If it ends its subscription, the event is released.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from chronosdb.client.consuming.chunk import OPEN, Slice
 from chronosdb.client.consuming.delivery import Settler
 from chronosdb.client.consuming.inbox import Inbox
 
-#: A shutdown cancels its tasks within this time. Until then, only the cancelled task itself proves
-#: that the application goes on.
+#: We assume that a shutdown cancels all tasks within this time. Until it has passed, another task's
+#: request for an event does not prove that the application goes on; only the cancelled task's does.
 SHUTDOWN_S: Final = 1.0
 _REASON: Final = "the handler timed out or was cancelled"
 
@@ -48,24 +48,35 @@ class Interruptions:
         self._tasks.start_soon(self._check_at, by_s)
 
     def resume(self) -> None:
-        """Nack the events that the current task's wish for another event shows to have failed."""
+        """Nack the held events that have failed, now that the current task asks for more events.
+
+        An event has failed if this same task was cancelled with it, or if a shutdown would have
+        ended the subscription by now.
+        """
         task = anyio.get_current_task().id
         now_s = anyio.current_time()
         held, self.held = self.held, []
-        for one in held:
-            if one.task == task or one.shutdown_by_s <= now_s:
-                self._settle(one.slices, failed=True)
+        for entry in held:
+            if entry.task == task or entry.shutdown_by_s <= now_s:
+                self._settle(entry.slices, failed=True)
             else:
-                self.held.append(one)
+                self.held.append(entry)
 
     def end(self, error: BaseException | None) -> None:
-        """Release the held events, or nack them if a timeout's `error` ends the subscription."""
+        """Settle all held events, because the subscription ends with `error`.
+
+        They are nacked if that is a timeout, and otherwise released.
+        """
         timed_out = isinstance(error, TimeoutError) or type(error).__name__ == "TooSlowError"
         held, self.held = self.held, []
-        for one in held:
-            self._settle(one.slices, failed=timed_out)
+        for entry in held:
+            self._settle(entry.slices, failed=timed_out)
 
     async def _check_at(self, time_s: float) -> None:
+        """At `time_s`, release the held events if the subscription is closed.
+
+        If a task is waiting for events instead, the application goes on, so treat that as `resume`.
+        """
         while anyio.current_time() < time_s:  # noqa: ASYNC110 - asyncio may wake a task early
             await anyio.sleep_until(time_s)
         if self._inbox.closed:
@@ -74,6 +85,7 @@ class Interruptions:
             self.resume()
 
     def _settle(self, slices: Sequence[Slice], *, failed: bool) -> None:
+        """Nack the events if they `failed` and the subscription is open, or else release them."""
         for chunk, start, stop in slices:
             for index in range(start, stop):
                 event = Slice(chunk, index, index + 1)

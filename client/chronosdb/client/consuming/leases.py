@@ -70,7 +70,8 @@ class Leases:
         self._max_runtime_s = max_runtime_s
         #: Invariant: has exactly the chunks in which an event is open.
         self._by_chunk: dict[Chunk, _Lease] = {}
-        #: Those of a former leader or connection. Their events may come again as first attempts.
+        #: The chunks from a former leader or a lost connection. Their events may be delivered
+        #: again, even as first attempts.
         self.orphans: set[Chunk] = set()
         #: True if all leases have expired. Checks pause until the application acts.
         self.stale = False
@@ -89,7 +90,8 @@ class Leases:
     def begin(self, chunk: Chunk, now_s: float) -> None:
         """Start tracking the ack deadline of a batch of events received at time `now_s`."""
         until_s = now_s + chunk.lease_s
-        # The lease began when the node sent the events. Much older ones need a claim anyway.
+        # The lease began when the node sent the events, so subtract their age. If that is over half
+        # of the lease, it may be a clock error, and the events must be claimed anyway.
         age_s = chunk.attachment.age_s
         sent_until_s = until_s - age_s if age_s <= chunk.lease_s / 2 else until_s
         self._by_chunk[chunk] = _Lease(now_s, sent_until_s, until_s)
@@ -108,7 +110,10 @@ class Leases:
         return [i for i in chunk.held() if i in started and now_s < limits_s.get(i, math.inf)]
 
     def remaining(self, chunk: Chunk, now_s: float) -> Iterator[tuple[int, float]]:
-        """Yield each event that the application has in time, with the seconds that it may take."""
+        """Yield (index, seconds) for each held event of a chunk whose lease has time left.
+
+        A running event gets at least one full ack timeout, because it would have been renewed.
+        """
         if (lease := self._by_chunk.get(chunk)) is None:
             return
         left_s = max(lease.held_until_s, lease.taken_s + chunk.lease_s) - now_s
@@ -162,7 +167,8 @@ class Leases:
     def expired(self, now_s: float) -> list[Chunk]:
         """Return the batches in which all events handed out are past their ack deadline.
 
-        A running event is not, even if no node has renewed its lease: the next leader may resume it.
+        A running event never counts as expired, even if no node has renewed its lease, because the
+        next leader may resume it. This also sets `stale`.
         """
         expired = [
             chunk
@@ -176,7 +182,11 @@ class Leases:
     def _wanted(
         self, chunk: Chunk, lease: _Lease, now_s: float
     ) -> Iterator[tuple[int, float, bool]]:
-        """Yield (index, seconds, started) for each event of a batch whose lease needs renewing."""
+        """Yield (index, seconds, started) for each event of a chunk whose lease needs renewing.
+
+        A buffered event gets a full ack timeout. A held event is renewed once, to one ack timeout
+        after it was taken. A running event is renewed until it reaches the maximum runtime.
+        """
         runtime_s = self._max_runtime_s
         if runtime_s is None:
             runtime_s = RUNTIME_TIMEOUTS * chunk.lease_s

@@ -45,7 +45,8 @@ FIRST_REFRESH_S: Final = 0.5
 ROTATION_S: Final = 0.1
 #: The delay before the nodes are told that the application waits for events.
 IDLE_S: Final = 0.1
-#: How long an announced event may wait for its handler, and others for its announcement.
+#: The interval of `_watch_starts`. An announced event must start within about this time, and a node
+#: must have been heard from, or the events of other nodes go first.
 STARTS_S: Final = 0.1
 #: A leader that leaves a keepalive ping unanswered for this long may have been replaced.
 SILENT_S: Final = 0.5
@@ -94,6 +95,7 @@ class Membership:
         tasks.start_soon(self._keep)
 
     async def _keep(self) -> None:
+        """Run the membership's background tasks until the consumer leaves or fails."""
         try:
             with self._scope:
                 if self._cluster.clustered:
@@ -139,7 +141,8 @@ class Membership:
     async def leave(self, error: BaseException | None = None) -> None:
         """Send the outstanding acks and leave the group. Unsettled events will be redelivered.
 
-        If an application `error` ends the consumer, its unfinished events are suspected of it.
+        If `error` is the application's own exception, the unfinished events are released as
+        "crashed". The node then suspects them of having caused it.
         """
         crashed = isinstance(error, Exception) and not isinstance(error, ChronosError)
         try:
@@ -197,10 +200,14 @@ class Membership:
         await self._cluster.response(partition, attachment.connection, reply, m.Done)
 
     async def lease_holder(self, chunk: Chunk) -> Attachment:
-        """Wait for the subscription on which the leases of some events can be used.
+        """Return the subscription through which to nack, extend or commit a chunk's events.
+
+        If leases can move, this waits for the subscription on the partition's current leader.
+        Otherwise it is the subscription that delivered the events.
 
         Raises:
-            LeaseLost: there can be none, because the consumer has left or a node is too old.
+            LeaseLost: the leases have ended, because the consumer has left, or because it lost its
+                connection to a node that is too old to resume them.
         """
         if chunk.attachment.can_resume and not self._inbox.ended:
             current = await self.attachment(chunk.partition)
@@ -251,12 +258,15 @@ class Membership:
                 await self._cluster.refresh(self._options.topic)
 
     def _reconcile(self, tasks: TaskGroup) -> None:
+        """Subscribe on the nodes that have become leaders, and leave those that no longer are."""
         leaders = [address for address in self._leaders() if address]
         # If no leader is known, stay on the previous leaders: they may be re-elected.
         wanted = dict.fromkeys(leaders or self._subscriptions or [""])
         for address, subscription in self._subscriptions.items():
             if address and address not in wanted and subscription.has_leases:
-                wanted[address] = None  # Until another leader has them. The cache may be stale.
+                # Stay until another leader has taken over the leases, because the cache of leaders
+                # may be stale.
+                wanted[address] = None
         if self._inbox.activity.stalled:
             wanted.clear()
         for address in [address for address in self._subscriptions if address not in wanted]:
@@ -296,7 +306,11 @@ class Membership:
             self._changed.fire()
 
     async def _watch_silence(self) -> None:
-        """Look for a silent leader's successor, whose grace period ends before the connection."""
+        """Look up the leaders again while one of the nodes is silent.
+
+        That node may have been replaced. Its successor waits only briefly for this consumer's
+        leases, and would give up before the old connection times out.
+        """
         while self._cluster.clustered:
             now_s = anyio.current_time()
             heard_s = min((one.connection.received_s for one in self._attachments()), default=now_s)
@@ -316,7 +330,11 @@ class Membership:
                     subscription.report_idle()
 
     async def _watch_starts(self) -> None:
-        """Retract the announcements that the handlers have not kept, and pass over silent nodes."""
+        """Watch the announcements of starts while any is outstanding.
+
+        Retract an announcement whose events have not started, so that the node can take them back
+        if this consumer falls silent. If a node keeps us waiting, put its events last.
+        """
         while True:
             await self._inbox.announcing.wait()
             is_busy = True
@@ -331,6 +349,7 @@ class Membership:
                     is_busy |= starts.is_ahead or starts.waiting_since_s is not None
 
     async def _close_on_request(self) -> None:
+        """Wait for `Subscription.close`, then stop deliveries and release the buffer."""
         await self._inbox.closing.wait()
         for subscription in self._subscriptions.values():
             subscription.stop_deliveries()
@@ -352,6 +371,8 @@ class Membership:
                     self._renew(renewal)
 
     def _renew(self, renewal: Renewal) -> None:
+        """Send a lease renewal, and record the new deadline once the node confirms it."""
+
         def on_response(response: m.Answer) -> None:
             # A failed renewal is retried at the next check.
             if isinstance(response, m.Done):
@@ -371,6 +392,10 @@ class Membership:
     # ---- credits of several nodes ------------------------------------------------------------
 
     async def _rotate_credits(self, tasks: TaskGroup) -> None:
+        """Rebalance the credits periodically while a node has none.
+
+        If there are fewer credits than nodes, the nodes take turns in having them.
+        """
         credits_ = self._inbox.credits
         while True:
             if not credits_.starved:
@@ -414,6 +439,7 @@ class Membership:
         return self._cluster.leaders.all(self._options.topic) if self._cluster.clustered else ()
 
     def _confirmed(self, how: Callable[[Iterable[bool]], bool]) -> bool:
+        """Tell whether there are subscriptions, and `any` or `all` of them are confirmed."""
         return bool(self._subscriptions) and how(
             subscription.confirmed for subscription in self._subscriptions.values()
         )

@@ -21,7 +21,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, ConnectionLost, NotFound
 from chronosdb.wire.limits import MAX_CREDITS
 
-#: The longest pause after a failed connection, which has a backoff of its own.
+#: The longest pause after a failed connection. It is short, because connecting has its own backoff.
 _RECONNECT_POLL_S: Final = 0.1
 
 
@@ -86,7 +86,11 @@ class NodeSubscription:
             self._changed()
 
     def leave(self, cause: m.ReleaseCause = "interrupted") -> ResponseFuture | None:
-        """Unsubscribe, releasing the buffered events and, with `cause`, the unfinished ones."""
+        """Unsubscribe from this node for good, and return the future of its response, if any.
+
+        The events that the application has not settled are released with `cause`. The buffered ones
+        are dropped, and the node redelivers them.
+        """
         reply = None if self.attachment is None else self._unsubscribe(self.attachment, cause)
         self.scope.cancel()
         self.detach()
@@ -158,12 +162,14 @@ class NodeSubscription:
         raise AssertionError("unreachable: the backoff sequence is infinite")
 
     def _receive(self, attachment: Attachment, message: Push) -> None:
+        """Handle a message that the node pushes: a delivery, or a request about earlier ones."""
         if isinstance(message, m.Deliver):
             attachment.idle = False
             age_s = attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
             attachment.age_s = age_s
             self._resumer.receive(message, attachment)
             if (starts := attachment.starts) is not None:
+                # The attempts are two bytes each, so this counts the events.
                 starts.received += len(message.attempts) // 2
                 starts.note_delivery(age_s)
         elif isinstance(message, m.TakenBack):
@@ -177,7 +183,9 @@ class NodeSubscription:
             self._inbox.maybe_idle.set()
             self.return_credits()
         else:
-            # Acks go to the cached leader, and no notice of a change reaches an absent client.
+            # This is `AskLeases`, so the node leads the partition. Note that, because acks go to
+            # the cached leader, and a client that was disconnected has missed the notice of the
+            # change.
             partition = Partition(self._options.topic, message.partition)
             self._cluster.note_leader(partition, attachment.connection)
             self._resumer.answer(attachment, message)
@@ -186,6 +194,7 @@ class NodeSubscription:
             self._inbox.on_freed()
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
+        """Subscribe on a new connection, and wait for the node's confirmation."""
         if self._options.mode == "fair" and attachment.connection.welcome.feature_level < 2:
             raise Conflict("a fair group needs feature level 2: upgrade ChronosDB on the nodes")
         connection = attachment.connection
@@ -209,6 +218,7 @@ class NodeSubscription:
         return attachment
 
     def _drop_taken_back(self, attachment: Attachment, first: int) -> None:
+        """Drop the events that the node took back from this silent consumer, and confirm it."""
         if attachment.starts is not None:
             attachment.idle = False
             self._inbox.drop_from(attachment.starts, first)
@@ -217,6 +227,7 @@ class NodeSubscription:
             self.return_credits()
 
     def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
+        """Tell the node which events are buffered, after releasing them if it asks for that."""
         if inquiry.release:
             self._inbox.share(inquiry.partition, keep_half=False)
             self._inbox.maybe_idle.set()
@@ -225,6 +236,7 @@ class NodeSubscription:
         attachment.report_buffered(inquiry.serial, buffered)
 
     async def _is_lagging(self, error: ChronosError) -> bool:
+        """Tell whether a NotFound only means that this node has not yet heard of the topic."""
         if not isinstance(error, NotFound):
             return False
         return await self._cluster.exists_elsewhere(Partition(self._options.topic, 0), error)

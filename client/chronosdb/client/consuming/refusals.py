@@ -1,7 +1,7 @@
-"""Repeats the releases and nacks that nobody waits for, if a node refuses them during an outage.
+"""Repeats releases and nacks that a node refused during an outage, if no caller waits for them.
 
-A leader that has lost its majority keeps its leases. A worker's lease can last for hours, so an event
-whose release was dropped would wait that long.
+A leader that has lost its majority refuses requests, but keeps its leases. A worker's lease can
+last for hours, and the event would wait that long if its release were dropped.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ class _Request(NamedTuple):
 
 
 class Refusals:
-    """The refused requests of one subscription. Each stands for events that it was delivered."""
+    """The refused requests of one subscription, which wait to be sent again.
+
+    Each is about events that the subscription received, which limits their number.
+    """
 
     def __init__(self) -> None:
         self._refused: list[_Request] = []

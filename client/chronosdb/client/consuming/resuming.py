@@ -1,8 +1,9 @@
 """Keeps running events through a change of leader or a lost connection (guarantee I27).
 
-Before a leader delivers anything from a partition, it asks what the consumer has from before. The
-consumer reports its running events and unconfirmed acks, and gives up what it has not started. If a
-running event is delivered again anyway, its handler continues under the new lease.
+Before a leader delivers anything from a partition, it asks which events the consumer has from
+earlier leaders or connections. The consumer reports its running events and unconfirmed acks, and
+gives up the events that it has not started. If a running event is delivered again anyway, its
+handler continues under the new lease.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class Resumer:
         self._acks = acks
         #: Returns the subscription's links to all nodes.
         self._attachments = attachments
-        #: The events of the acks that callers wait for, and of the nacks, by call.
+        #: The events of each `ack` and `nack` call in progress, under a key that is unique to the
+        #: call.
         self.acking: dict[object, Sequence[Slice]] = {}
         self._nacking: dict[object, Sequence[Slice]] = {}
 
@@ -43,7 +45,10 @@ class Resumer:
 
     @contextmanager
     def nacking(self, slices: Sequence[Slice]) -> Iterator[None]:
-        """Keep the leases of some events while their nack is on its way."""
+        """Keep reporting the leases of `slices` to new leaders during the block, which nacks them.
+
+        The events count as settled already, but the nack needs their leases to succeed.
+        """
         self._nacking[call := object()] = slices
         try:
             yield
@@ -51,7 +56,10 @@ class Resumer:
             del self._nacking[call]
 
     def answer(self, attachment: Attachment, request: m.AskLeases) -> None:
-        """Report the events that this consumer has to a partition's leader."""
+        """Answer a leader's `AskLeases` with this consumer's leases and unconfirmed acks.
+
+        The leases of started events move to that leader, and the unstarted events are given up.
+        """
         source = Source(request.partition, request.since_ms)
         self._note_epoch(attachment, request.partition, request.epoch)
         leases: dict[int, tuple[int, int]] = {}
@@ -68,10 +76,15 @@ class Resumer:
         attachment.report_leases(request, _rows(leases), merged(finished))
 
     def receive(self, message: m.Deliver, attachment: Attachment) -> None:
-        """Buffer delivered events, except those that must not start here."""
+        """Add a delivery to the buffer, except for the events that must not start.
+
+        Events from a deposed leader are released at once. An event that is already running here is
+        not buffered a second time: the running call takes over its new lease.
+        """
         chunk = Chunk(message, attachment)
         inbox = self._inbox
-        if chunk.partition in attachment.deposed:  # The next leader was told nothing of them.
+        # The new leader was not told of these events, and may deliver them to another consumer.
+        if chunk.partition in attachment.deposed:
             inbox.receive(chunk)
             inbox.release_moved(lambda other: other is not chunk)
             inbox.on_freed()
@@ -88,7 +101,11 @@ class Resumer:
             inbox.receive(chunk)
 
     def _adopt_repeats(self, chunk: Chunk) -> list[int]:
-        """Give running events their new leases from a delivery, and return their indices in it."""
+        """Find the events of a new chunk that are already running, and return their indices.
+
+        Each running event continues under the new delivery's lease, and the node is told that it
+        has started.
+        """
         leases = self._inbox.leases
         if max(chunk.attempts) == 1 and not leases.orphans:
             return []
@@ -110,7 +127,7 @@ class Resumer:
         return repeats
 
     def _note_epoch(self, attachment: Attachment, partition: int, epoch: int) -> None:
-        """Mark the nodes whose deliveries of a partition come from an earlier leader."""
+        """Record a node's leader epoch in a partition, and mark older leaders as deposed."""
         attachment.epochs[partition] = epoch
         attachment.deposed.discard(partition)
         others = [one for one in self._attachments() if partition in one.epochs]

@@ -1,8 +1,11 @@
 """Tells a node which events are about to start, and checks that it still serves this consumer.
 
 A node takes back the unannounced events of a consumer that falls silent. So an event starts only
-after a `Starting` message that covers it is written, and only if the node was heard just before: the
-process may have been frozen, and what it has read may be long out of date (guarantee I30).
+after a `Starting` message that covers it has been written, and only if the node was heard from just
+before. The second condition is needed because the process may have been frozen, so that the
+messages it has read are long out of date (guarantee I30).
+
+A node's events are numbered from 0 in the order of their arrival.
 
 A node's events are numbered from 0 in the order of their arrival.
 """
@@ -19,19 +22,23 @@ from chronosdb.client.network.connection import Connection
 from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.wire import messages as m
 
-#: How long a sign of life from the node lets events start. A node keeps the events of a lost
-#: connection for this long, and those of a silent one for longer.
+#: After a sign of life from the node, events may start for this long. A node keeps the leases of a
+#: lost connection for the same time, and those of a silent connection for longer.
 FRESH_S: Final = 0.5
 #: One announcement covers the events that are likely to start within this time.
 _AHEAD_S: Final = 0.02
-#: It covers at most this many times as many as the previous one did.
+#: An announcement looks ahead by at most this many times the events started since the previous one.
 _GROWTH: Final = 4
-#: From this many on, it also covers events that have not arrived yet, which saves most messages.
+#: If at least this many events are likely to start, an announcement also covers events that have
+#: not arrived yet. That saves most of the messages.
 _MANY: Final = 64
 
 
 class Starts:
-    """The starts of the events from one node. `on_ready` is called when more of them may start."""
+    """Announces the starts of one node's events, and tracks which of them may start now.
+
+    `on_ready` is called when a wait for an announcement or for a sign of life has ended.
+    """
 
     def __init__(
         self,
@@ -45,13 +52,15 @@ class Starts:
         self._clock = clock
         self._on_ready = on_ready
         self.now_s = loop_clock()
+        #: The number of events that have arrived from the node.
         self.received = 0
         #: No event from this number on has started. Other threads may raise it.
         self.started = 0
         #: The events below this number may start, until `fresh_until_s`.
         self.announced = 0
         self.fresh_until_s = -math.inf
-        #: When the present wait for a write or for the node began, if there is one.
+        #: Since when an event has waited for an announcement to be written or a ping to be
+        #: answered.
         self.waiting_since_s: float | None = None
         self._is_pinging = False
         #: The `announced` of the latest message, which may not be written yet.
@@ -65,7 +74,10 @@ class Starts:
         self.fresh_until_s = max(self.fresh_until_s, self._connection.received_s - age_s + FRESH_S)
 
     def try_start(self, number: int) -> bool:
-        """Tell whether an event may start now, and if so keep it announced. Thread-safe."""
+        """Return whether event `number` may start now. Thread-safe.
+
+        If it may, it is counted as started, so that `retract` leaves it announced.
+        """
         if number >= self.announced or self.now_s() >= self.fresh_until_s:
             return False
         if number >= self.started:  # No thread switch can separate this from the next line.
@@ -73,7 +85,11 @@ class Starts:
         return number < self.announced  # The event loop may be in `retract` just now.
 
     def prepare(self, number: int, count: int) -> None:
-        """Do what is missing before `count` events can start, from the one with this number on."""
+        """Prepare the start of `count` events, from event `number` on.
+
+        Announce them unless that was done already, together with those that are likely to follow
+        soon. Ping the node if it has not been heard from recently.
+        """
         now_s = self.now_s()
         if self.waiting_since_s is None:
             self.waiting_since_s = now_s
@@ -95,9 +111,10 @@ class Starts:
         return self._wanted > self.started
 
     def retract(self, before_s: float) -> None:
-        """Take back an announcement from before a time, as far as its events have not started."""
+        """Withdraw the announcement of the unstarted events, if it was made by `before_s`."""
         if self.is_ahead and self._last_s <= before_s and self.waiting_since_s is None:
-            self.announced = 0  # First, because another thread may be starting an event.
+            # Block all starts first, because another thread may be in `try_start`.
+            self.announced = 0
             self.announced = self._wanted = self.started
             self._send()
 
@@ -113,11 +130,16 @@ class Starts:
         self._connection.send_one_way(make)
 
     def _written(self, announced: int) -> None:
+        """Let the announced events start, now that their `Starting` message has been written."""
         self.announced = min(announced, self._wanted)
         self._end_wait()
 
     def _ping(self, limit_s: float) -> None:
-        """Ask for a sign of life. A response that takes longer than `limit_s` may be out of date."""
+        """Ping the node for a sign of life.
+
+        A response that takes longer than `limit_s` may be out of date, as after a freeze of this
+        process. The node is then pinged again, with a longer limit.
+        """
         sent_s = self.now_s()
 
         def on_response(response: m.Answer) -> None:

@@ -37,10 +37,11 @@ T = TypeVar("T")
 #: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
 _NACK_PAUSE_S: Final = 0.2
-#: An application that never awaits is paused this often, for this long, so that its acks are sent.
+#: If the application never awaits, we sleep for `_PAUSE_S` this often, so that its acks are sent.
 _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
-#: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
+#: How long a claim may outlast the timeout of `receive`. Without this, a short timeout would cancel
+#: every claim.
 _CLAIM_GRACE_S: Final = 1.0
 #: How long an announcement of starts may outlast the timeout of `receive` or `poll`.
 _ANNOUNCE_S: Final = 0.25
@@ -96,9 +97,9 @@ class Subscription:
     ) -> DeliveryBatch:
         """Return up to `max_events` deliveries that have already arrived, possibly none.
 
-        This serves an event loop of another kind. After a batch of fewer than `max_events`,
-        `on_ready` is called once, when there may be more or the subscription closes. It runs on the
-        client's event loop, so it should only wake the caller.
+        This is for applications that run their own event loop, such as Celery's worker. After a
+        batch of fewer than `max_events`, `on_ready` is called once, when there may be more or the
+        subscription closes. It runs on the client's event loop, so it should only wake the caller.
 
         With `reserve`, the events are only prefetched: their leases are renewed up to `max_runtime`,
         and a crash uses none of their attempts. Call `Delivery.start` before working on each.
@@ -203,6 +204,10 @@ class Subscription:
         return taken
 
     async def _claim(self, taken: list[Slice], deadline_s: float) -> list[Slice]:
+        """Claim the suspects among `taken`, and return the events that may start.
+
+        At the deadline, all of them are released instead.
+        """
         try:
             with anyio.CancelScope(deadline=deadline_s):
                 return await claim(self._inbox, taken)
@@ -237,7 +242,8 @@ class Subscription:
                 if isinstance(error, LeaseLost):
                     return False
                 raise
-            # The ack may have been committed, and then nobody else would start the event.
+            # The ack may have been committed, and then nobody else would run the event. So let it
+            # start.
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
             self.ack_soon(event)
         self._settle((event,))
@@ -254,7 +260,8 @@ class Subscription:
         try:
             await self._membership.retry(lambda: self._ack_once(runs))
         except BaseException as error:
-            # The events count as settled, so nothing else would keep them from running again.
+            # The events are marked as settled, so nothing else would ack them and they would run
+            # again. Keep trying in the background.
             if not self._inbox.ended and (not isinstance(error, ChronosError) or error.retryable):
                 for source, own in runs.items():
                     for run in own:
@@ -320,7 +327,11 @@ class Subscription:
         return lost
 
     def _continue_nack(self, slices: Sequence[Slice], verdict: Verdict) -> None:
-        """Retry a nack in the background until a node answers, because it carries a verdict (I31)."""
+        """Retry a nack in the background until a node answers or the subscription ends.
+
+        The nack carries the handler's decision, such as a delay or a dead letter, which a mere
+        expiry of the lease would lose (guarantee I31).
+        """
         leases = ExitStack()
         leases.enter_context(self._membership.resumer.nacking(slices))
 
@@ -369,6 +380,7 @@ class Subscription:
         self._membership.return_credits()
 
     async def _ack_once(self, runs: dict[Source, list[Run]]) -> None:
+        """Make one attempt to ack `runs` on their partitions' leaders, and wait for all of them."""
         # Send to available leaders first, so a leaderless partition does not delay them. This
         # usually needs no await, which lets more acks share a frame.
         in_flight: list[tuple[int, Attachment, ResponseFuture]] = []
@@ -392,6 +404,7 @@ class Subscription:
             await self._membership.settled(number, attachment, reply)
 
     async def _nack_once(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
+        """Make one attempt to nack events, and return an error for each lease found to be lost."""
         lost: list[LeaseLost] = []
         replies: list[tuple[Chunk, Attachment, ResponseFuture]] = []
         for part in slices:
@@ -408,6 +421,7 @@ class Subscription:
         return lost
 
     def _left_behind(self, part: Slice) -> list[Slice]:
+        """Return the events of `part` whose leases ended with a change of leader or connection."""
         holder = self._membership.attached(part.chunk.partition)
         if not part.was_left_behind(holder):
             return []
@@ -419,7 +433,11 @@ class Subscription:
         attempt: Callable[[], Awaitable[T]],
         on_timeout: Callable[[], None] = lambda: None,
     ) -> T:
-        """Retry a nack or an extension. Raise LeaseLost if no node takes over its leases in time."""
+        """Call `attempt`, which sends a nack or an extension, until it succeeds or times out.
+
+        After a timeout, `on_timeout` is called. LeaseLost is raised then if the events' leader is
+        gone, because no other node has taken over their leases in time.
+        """
         try:
             return await self._membership.retry(attempt)
         except ChronosError as error:
@@ -433,7 +451,11 @@ class Subscription:
     async def _lease_response(
         self, chunk: Chunk, holder: Attachment, reply: ResponseFuture
     ) -> None:
-        """Wait for the response to a nack or an extension."""
+        """Wait for the response to a nack or an extension.
+
+        If the leader changes, raise NotLeader, which is retried. With a node that is too old to
+        resume leases, raise LeaseLost instead.
+        """
         try:
             await self._membership.settled(chunk.partition, holder, reply)
         except NotLeader as error:

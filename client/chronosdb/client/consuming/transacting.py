@@ -41,7 +41,8 @@ class Transactor:
             if isinstance(error, Exception):
                 await _fail(settler, slices, error)
             elif is_nested:
-                # Only the enclosing block knows whether this is a timeout or a shutdown.
+                # The enclosing block decides whether this was a timeout or a shutdown. Only keep it
+                # from acking.
                 for chunk, start, stop in slices:
                     chunk.aborted |= frozenset(range(start, stop))
             else:
@@ -54,7 +55,8 @@ class Transactor:
                 if isinstance(error, ChronosError) and (
                     error.retryable or isinstance(error, LeaseLost)
                 ):
-                    self._release(slices)  # An outage is no failure of the event.
+                    # An outage or a lost lease does not count as a failure of the event.
+                    self._release(slices)
                 else:
                     await abort(error)
                 raise
