@@ -22,7 +22,7 @@ from chronosdb.wal import DataDir
 from tests.process.harness import NodeProcess, chronos, free_port
 from tests.spec import programs, rules
 from tests.spec.test_programs import *  # noqa: F403 - the tests of this module
-from tests.spec.world import TOPIC, World, to_ms
+from tests.spec.world import TOPIC, Proxy, World, to_ms
 from tests.support.http_api import Api
 from tests.support.kafka import RawKafka
 from tests.support.webhooks import Receiver
@@ -89,6 +89,7 @@ class ProcessWorld(World):
         self.node.wall = clock
         self.machines = [self.node]
         self.cluster = None
+        self.proxy = Proxy()  # The client bypasses it, so its restart is only a pause.
         self.receiver = Receiver()
 
     def api(self):

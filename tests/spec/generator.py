@@ -132,6 +132,8 @@ class Generator:
             self._weights.pop("strand", None)
         #: Draws the steps that change nothing in the topic, so that they leave the others as they are.
         self._aside = Random(f"{seed} aside")
+        self._outages = Random(f"{seed} outages")
+        self._outage_share = 0.1 if seed > FIXED_SEEDS else 0
         self._has_schedules = seed % 2 == 1
         self._lost = count(1000)
         self._by_id = cycle((True, False))
@@ -169,6 +171,8 @@ class Generator:
                 yield "schedule", self._schedule()
             if self._aside.random() < 0.03:
                 yield "step_clock", self._step_clock()
+            if rules.held and self._outages.random() < self._outage_share:
+                yield "restart_proxy", {"seconds": self._outages.choice((0, 1, 4))}
 
     def _applies(self, name):
         model = self._model

@@ -572,6 +572,13 @@ class Rules:
         await trio.sleep(0.2 if self.world.cluster else 1)  # A cluster keeps its leaders.
         node.wall.offset_ms -= hours * HOUR_MS
 
+    async def restart_proxy(self, seconds):
+        """Cut the subscribers off for less than `reconnect_grace`. Running events go on (I31)."""
+        await trio.sleep(0.3)
+        await self.world.proxy.restart(seconds)
+        await trio.sleep(3)  # The client waits between its attempts to connect.
+        await self._resume_all()
+
     async def restart(self, how, partition, resume=False):
         """Restart a leader. With `resume`, the consumers stay, and keep what they are running."""
         if (self.world.cluster and how == "restore") or self._effects_await_starts():

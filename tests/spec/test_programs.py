@@ -255,3 +255,7 @@ def test_raising_a_limit_keeps_the_order_of_a_key():
 def test_expired_events_take_no_room_in_the_line_of_a_limited_key():
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
     run(Program(Settings(), [group("fair", "http"), limit, step("flood", group="g")], small=True))
+
+
+def test_a_running_event_outlasts_the_restart_of_a_proxy():
+    check(publish(1), group(), RECEIVE, step("restart_proxy", seconds=4), RECEIVE, AUDIT)

@@ -24,6 +24,8 @@ TOPIC = "t"
 HOUR_MS = 3_600_000
 #: The default `lease_grace`.
 GRACE_S = 5
+#: The `reconnect_grace` of the nodes.
+RECONNECT_S = 10
 #: Small limits, so that short programs write checkpoints and read events back from the disk.
 SMALL = {"checkpoint_bytes": 4096, "record_cache_bytes": 4096, "segment_bytes": 1 << 20}
 
@@ -37,12 +39,38 @@ def to_hours(ms):
     return None if ms is None else (ms - START_MS) // (HOUR_MS // 2) / 2
 
 
+class Proxy:
+    """Carries the client's connections."""
+
+    def __init__(self):
+        self._streams = []
+        self._is_down = False
+
+    def __call__(self, dial):
+        async def dial_through(host, port):
+            if self._is_down:
+                raise ConnectionRefusedError
+            self._streams.append(await dial(host, port))
+            return self._streams[-1]
+
+        return dial_through
+
+    async def restart(self, seconds):
+        """Break all connections, and refuse new ones for a while."""
+        self._is_down = True
+        while self._streams:
+            await self._streams.pop().aclose()
+        await trio.sleep(seconds)
+        self._is_down = False
+
+
 class World:
     """One node or three, with a webhook receiver. `db` is a client of them."""
 
     def __init__(self, nursery, nodes, seed, small):
         settings = ALLOW | {"idle_timeout_ms": 1000 * HOUR_MS, "erasure_delay_ms": 1000}
         settings["clock_step_hold_ms"] = 60_000
+        settings["reconnect_grace_ms"] = RECONNECT_S * 1000
         settings |= SMALL if small else {}
         self.cluster = Cluster(nursery, ("n1", "n2", "n3"), seed, settings) if nodes > 1 else None
         if self.cluster:
@@ -55,6 +83,7 @@ class World:
         internet = Internet(nursery)
         internet.attach(*self.machines)
         self.receiver = internet.receiver
+        self.proxy = Proxy()
         self.db = None
         self._turn = 0
 
@@ -173,7 +202,8 @@ async def world(nodes, seed, *, small):
             await machine.settled()
         try:
             with patch.object(key_lines, "LINE_MAX", 1 if small else key_lines.LINE_MAX):
-                async with (one.cluster or one.machines[0]).library(timeout_s=30) as one.db:
+                client = (one.cluster or one.machines[0]).library(timeout_s=30, proxy=one.proxy)
+                async with client as one.db:
                     yield one
         finally:
             for machine in one.machines:

@@ -95,8 +95,13 @@ class Life:
             self.ended.set()
 
 
-def connect_library(machine, addresses, dial, name="library", *, timeout_s=10.0, token=None):
-    """Connect the public client, using a machine's clock and random source."""
+def connect_library(
+    machine, addresses, dial, name="library", *, timeout_s=10.0, token=None, proxy=None
+):
+    """Connect the public client, using a machine's clock and random source.
+
+    `proxy` takes the function that dials, and returns the one to use instead.
+    """
     seams = Seams(
         now_ms=lambda: machine.now_ms,
         random_bytes=machine.random.randbytes,
@@ -108,6 +113,6 @@ def connect_library(machine, addresses, dial, name="library", *, timeout_s=10.0,
         timeout=timeout_s,
         client_name=name,
         token=token,
-        stream_factory=dial,
+        stream_factory=proxy(dial) if proxy else dial,
         seams=seams,
     )

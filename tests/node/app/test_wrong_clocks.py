@@ -14,6 +14,7 @@ from tests.node.partition.support import DAY_MS, HOUR_MS
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
+from tests.support.kafka import RawKafka, kafka_cluster, record
 from tests.support.partition_log import open_log
 
 YEAR_MS = 365 * DAY_MS
@@ -346,6 +347,19 @@ async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_correct
         if not is_corrected:
             await trio.sleep(1)
         assert 14_900 < await delay_at(paused, nodes[leader]) < 16_000
+
+
+async def test_a_kafka_delay_counts_from_the_majoritys_time(clock):
+    async with kafka_cluster(clock, **HOLD) as nodes:
+        leader = nodes[nodes.any.view.topics["t"].leaders[0]]
+        kafka = await RawKafka.connect(leader)
+        pause(nodes, leader)
+        other = next(node for node in nodes.running if node is not leader)
+        began_ms = other.mode._env.clock.now_ms()
+        await kafka.produce(record(delay_ms=15_000))
+        async with nodes.library() as db:
+            [event] = [event async for event in db.pending("t")]
+        assert 14_900 < event.schedule_ts - began_ms < 16_000
 
 
 async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):

@@ -99,7 +99,8 @@ class _Production:
         header, records = self._open(data)
         env = self._call.env
         index = result["index"]
-        now_ms = env.clock.now_ms()
+        await env.clock.wait_for_votes()
+        now_ms = env.clock.cluster_ms()
         # Ids that ascend with time spare the dedup index its disk lookups.
         decoder = RecordDecoder(
             header, now_ms, b"%012x%016x" % (now_ms, env.random.getrandbits(64))
