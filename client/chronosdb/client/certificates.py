@@ -58,9 +58,10 @@ def host_names(pem: bytes) -> frozenset[str]:
 def read_chain(pem: bytes, roots: Sequence[bytes] = ()) -> Chain:
     """Parse a certificate and its intermediates, or raise ValueError.
 
-    Clients stop at the first issuer that they trust, so the validity of a cross-certificate does not
-    count. One is recognized by having the key of one of the `roots` (in DER format), or by having
-    expired before the first certificate was issued.
+    A client stops at the first issuer that it trusts, so the validity period of a cross-signed
+    certificate, and of any after it, is ignored. We recognize such a certificate because it has the
+    key of one of the `roots` (in DER format), or because it expired before the first certificate
+    was issued.
     """
     leaf, *issuers = x509.load_pem_x509_certificates(pem)
 
@@ -154,7 +155,10 @@ def hosts_of(pem: bytes) -> list[str]:
 
 
 def _key_id(ca: x509.Certificate) -> x509.SubjectKeyIdentifier:
-    """Return the identifier that a CA's certificates must repeat. Tools derive it differently."""
+    """Return a CA's key identifier, which the certificates that it issues must repeat.
+
+    Tools derive it in different ways, so prefer the one in the CA's own certificate.
+    """
     try:
         return ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     except x509.ExtensionNotFound:

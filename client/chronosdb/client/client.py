@@ -318,7 +318,10 @@ class Client:
     async def _publish_event(
         self, topic: str, event: Event, acks: int | None, first: FirstAttempt | None = None
     ) -> PublishResult:
-        """Publish an event that has an id, or finish its `first` attempt."""
+        """Publish one event that has an id, through the batcher.
+
+        If another thread has already sent it once, `first` is that attempt.
+        """
         if first is not None:
             published = self._batcher.finish(first, event)
         else:
@@ -367,6 +370,7 @@ class Client:
     async def _publish_hooked(
         self, topic: str, batch: list[Event], acks_level: int | None, reusing: ReusingCall | None
     ) -> list[PublishResult]:
+        """Publish events inside the registered publish hooks, if there are any."""
         check_name("topic", topic)
         if not (publish_hooks and batch):
             return await self._publish_many(topic, batch, acks=acks_level, reusing=reusing)
@@ -385,7 +389,7 @@ class Client:
         acks: int | None,
         reusing: ReusingCall | None = None,
     ) -> list[PublishResult]:
-        # A wrong unit affects all events alike, so the first stands for the rest.
+        # Check only the first event's time, because a wrong unit would affect all events alike.
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
             warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)
         return await publish_events(
@@ -497,7 +501,10 @@ class Client:
     async def get_many(
         self, topic: str, events: Iterable[tuple[MessageId, Key | None]]
     ) -> list[StoredEvent | None]:
-        """Return what `get` would for each pair of an id and a key. The requests travel together."""
+        """Look up several events at once, each by a pair of an id and a key; see `get`.
+
+        The results are in the order of `events`.
+        """
         check_name("topic", topic)
         names = [
             (check_message_id(name), None if key is None else check_key(key))
@@ -748,6 +755,10 @@ class Client:
         key: Key | None,
         run: Callable[[Lookup], Awaitable[T]],
     ) -> T:
+        """Validate the arguments, and call `run` with a `Lookup` for the event.
+
+        It is called again if the topic's partition count turns out to have changed.
+        """
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
         checked_key = None if key is None else check_key(key)
@@ -1000,6 +1011,7 @@ class Client:
         start: Time,
         handler_rate: float | None,
     ) -> GroupControls:
+        """Create a group unless it exists, and store a worker's `group_rate` with it, if given."""
         check_name("topic", topic)
         check_name("group", group)
         if mode is not None and mode != "kafka":

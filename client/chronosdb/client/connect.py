@@ -75,7 +75,7 @@ async def connect(
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
     )
     resolve = resolve_host if stream_factory is open_tcp else None
-    # A program that supplies its own clock means it.
+    # Never correct a clock that the program has supplied itself.
     clock = WallClock(seams.now_ms) if seams.now_ms is Seams().now_ms else None
     if clock is not None:
         seams = replace(seams, now_ms=clock.now_ms)

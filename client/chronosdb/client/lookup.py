@@ -39,7 +39,7 @@ class Lookup:
         self._search = IdSearch(key, message_id, partitions)
 
     async def get(self) -> StoredEvent | None:
-        """Return the first match, or None."""
+        """Return the event with this id and key, or None. The home partition is asked first."""
         for partitions in self._search.rounds():
             events = await self._read(partitions)
             if matches := self._search.matches:
@@ -47,7 +47,7 @@ class Lookup:
         return None
 
     async def story(self) -> Story | None:
-        """Return the first match with its outcome in each group, or None."""
+        """Return the event that `get` finds with its outcome in each group, or None."""
         if (event := await self.get()) is None:
             return None
         request = m.GetStory(0, self._topic, event.partition, self._message_id, self._partitions)
@@ -60,7 +60,9 @@ class Lookup:
     async def change(
         self, due_ms: int | None, withdraw: type[m.Withdraw] | None = None
     ) -> ChangeResult:
-        """Reschedule the matches, or cancel them if `due_ms` is None, or else `withdraw` them.
+        """Reschedule the matching events to `due_ms`, or cancel them if that is None.
+
+        `withdraw` is a request type to send instead, which also withdraws events that have fired.
 
         The home partition is changed without a lookup, so the usual case takes one request.
         """
@@ -70,7 +72,11 @@ class Lookup:
         return ChangeResult(text_id(self._message_id), min(outcomes, key=OUTCOMES.index))
 
     async def _elsewhere(self, at_home: Outcome) -> list[int]:
-        """Return the other partitions to change."""
+        """Return the other partitions to change, given the outcome in the home partition.
+
+        With a key, these hold the event if the home partition did not. Without a key, they are all
+        other partitions, unless the home partition has the id without a key too.
+        """
         search = self._search
         with suppress(AuthError):  # A user may be allowed to change events but not to read them.
             if self._key is not None and at_home == "not_found":
@@ -81,6 +87,7 @@ class Lookup:
         return [] if search.is_exact else search.unverified[1:]
 
     async def _read(self, partitions: list[int]) -> dict[int, StoredEvent]:
+        """Fetch the id's event from each of `partitions`, and add those found to the search."""
         replies = await self._cluster.call_each(
             [m.Get(0, self._topic, one, self._message_id, self._partitions) for one in partitions]
         )
@@ -109,7 +116,11 @@ class Lookup:
 async def get_all(
     cluster: Cluster, topic: str, names: Sequence[tuple[bytes, bytes | None]], partitions: int
 ) -> list[StoredEvent | None]:
-    """Do what `Lookup.get` does for many ids and keys, with the requests of each round together."""
+    """Look up many (id, key) pairs as `Lookup.get` does, in two rounds of pipelined requests.
+
+    The first round asks each event's home partition. The second asks all other partitions for the
+    events that are still missing.
+    """
     searches = [IdSearch(key, message_id, partitions) for message_id, key in names]
     found: list[StoredEvent | None] = [None] * len(names)
 

@@ -50,7 +50,10 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
 
 
 async def walk(partitions: int, step: Step) -> None:
-    """Take a step for every page of every partition, in turn."""
+    """Call `step` for every page of each partition, one partition after another.
+
+    `step` returns the place at which its partition's next page begins, or None after the last page.
+    """
     for partition in range(partitions):
         after = await step(partition, None)
         while after is not None:

@@ -45,7 +45,7 @@ class PublishResult(msgspec.Struct, frozen=True, eq=False, gc=False):
 
 
 class EraseResult(msgspec.Struct, frozen=True):
-    """How many events and dead letters were erased. `pending` of the events were also cancelled."""
+    """The numbers of events and dead letters erased. `pending` counts the events still pending."""
 
     events: int
     pending: int
@@ -81,7 +81,8 @@ class Story:
     """An event, and what became of it in each consumer group."""
 
     event: StoredEvent
-    #: Its index in the partition's delivery order and when it fired (epoch ms); None until then.
+    #: The event's index in its partition's delivery order, and when it fired, in epoch ms. Both are
+    #: None until it fires.
     position: int | None
     fired_ts: int | None
     #: Whether it was withdrawn from all groups, including those that are created later.

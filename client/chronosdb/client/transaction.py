@@ -39,7 +39,8 @@ from chronosdb.wire.text import text_id
 #: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.
 _log: Final = logging.getLogger("chronosdb.transaction")
 
-#: The most that an effect takes in a batch besides its id, key, headers and payload.
+#: An upper bound on the bytes that an effect takes in a batch besides its id, key, headers and
+#: payload.
 _ROW_BYTES: Final = 32
 
 
@@ -47,9 +48,10 @@ class EffectList:
     """The collected effects of one transaction, by topic."""
 
     def __init__(self) -> None:
-        #: Each effect with the time of its call, if it is a replace or a keep, or else with 0.
+        #: Each effect's verb, row and call time. The time is 0 unless the effect is a replace or a
+        #: keep.
         self.by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
-        #: The topics to which it publishes under an id that the application chose.
+        #: The topics to which the transaction publishes under an id that the application chose.
         self.with_ids: set[str] = set()
         self.count = self.nbytes = 0
         self.ended = False
@@ -151,8 +153,9 @@ class Transaction:
     ) -> list[str]:
         """Add a publish for each event, and return their message ids.
 
-        A program that passes on earlier calls gives their time as `called_ts`, in epoch ms.
-        `replace` and `if_pending` are judged as of then.
+        A program that relays earlier calls, such as an outbox, passes their time as `called_ts`, in
+        epoch ms. `replace` and `if_pending` then apply to the events that were pending at that
+        time.
         """
         check_events(batch := list(events))
         reuse = check_reuse(replace, max_wait, if_pending, until)
@@ -191,7 +194,10 @@ class Transaction:
         after: Duration | None = None,
         key: Key | None = None,
     ) -> None:
-        """Add a reschedule, which likewise needs a pending event. See `Client.reschedule`."""
+        """Add a reschedule, which does nothing unless it finds the event pending.
+
+        See `Client.reschedule`.
+        """
         due_ms, _ = due_time(at, after, self._now_ms)
         self._add(topic, Verb.RESCHEDULE, _change(message_id, key, due_ms))
 
@@ -250,5 +256,6 @@ def warn_of_dropped(result: m.Committed) -> m.Committed:
 
 
 def _change(message_id: MessageId, key: Key | None, due_ms: int | None) -> Row:
+    """Build the row of a cancel or a reschedule, which has no headers or payload."""
     raw_key = b"" if key is None else check_key(key)
     return Row(check_message_id(message_id), NOW if due_ms is None else due_ms, raw_key, b"", b"")

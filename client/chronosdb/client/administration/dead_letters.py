@@ -135,7 +135,8 @@ class Pages:
         page = await self._cluster.call(request)
         found = _letters(self._name, partition, page, self._filter)
         if found and self._create_group and page.since_ms is None:
-            # Settling no letters only creates the group.
+            # Redrive ids depend on the group's creation time, so create the group and read the page
+            # again. A request that settles no letters does just that.
             nothing = encode_runs(())
             await self._cluster.call(
                 m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
@@ -148,6 +149,7 @@ class Pages:
         return found
 
     async def _partitions(self) -> int:
+        """Return the partition count of the dead-letter topic, or 0 if it does not exist yet."""
         try:
             return (await self._topics.describe(self._name)).partitions
         except NotFound:
@@ -181,7 +183,10 @@ def _letters(topic: str, partition: int, page: m.DeadLettersPage, wanted: Select
 
 
 def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> Found:
-    """Convert a letter. `since_ms` is when the redrive group was created or last reset."""
+    """Convert a stored letter to a `DeadLetter`, and build the event that would redrive it.
+
+    `since_ms` is when the redrive group was created or last reset.
+    """
     batch = stored.batch
     i = stored.row
     key = batch.key(i)
@@ -199,7 +204,9 @@ def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> 
     )
     # The id is the same for each attempt to redrive the letter, until the group is reset.
     origin = (topic, partition, stored.offset, stored.failed_ms, since_ms, batch.message_id(i))
-    whole = (*origin, ORIGINAL_ID)  # Older clients omit this header, so their ids would conflict.
+    # Older clients redrive without this header. Hash its name too, or the same id with different
+    # content would be a conflict.
+    whole = (*origin, ORIGINAL_ID)
     new_id = REDRIVE_PREFIX + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
     # An event that a transaction failed to publish has no offset, and may not be due yet.
     is_early = failure.offset < 0 and stored.failed_ms < failure.schedule_ts <= MAX_TIME_MS
@@ -356,7 +363,8 @@ class DeadLetters:
         """
         pacer = _Pacer(rate)
         count = 0
-        # Not the topic in a letter's headers, which any publisher of the dead-letter topic can set.
+        # Do not trust the topic in a letter's headers, which anyone who may publish to the
+        # dead-letter topic can set.
         source = check_name("topic", topic).removesuffix(SUFFIX)
         wanted = self._select(ids, group, reason, before)
         async for letters in self._pages(topic, wanted, create_group=True):
@@ -412,10 +420,15 @@ class DeadLetters:
         )
 
     async def _retry_batches(self, topic: str, wanted: Selection) -> Sequence[_RetryBatch]:
-        """Split a selection into requests, which can select only by id, group and position."""
+        """Split a selection of dead letters into the arguments of retry requests.
+
+        Such a request can select only by id, group and position. So a selection by reason or time
+        is first listed here, and turned into ids.
+        """
         if wanted.reason is None and wanted.before_ms is None:
             return [(some, None) for some in _id_batches(wanted.ids)]
-        # List all first, so that an event that fails again is left alone.
+        # List all letters before retrying any, so that an event that fails again is not retried
+        # twice.
         return [
             (some, [(page[0].partition, page[0].position, page[-1].position + 1)])
             async for page in self._pages(topic, wanted)
@@ -459,6 +472,7 @@ class DeadLetters:
         await self._cluster.call_all(requests, m.Published, IN_FLIGHT_BYTES)
 
     async def _settle(self, topic: str, letters: Sequence[Found], outcome: str) -> None:
+        """Mark letters as "redriven" or "purged", so that they are no longer listed."""
         positions: defaultdict[int, list[int]] = defaultdict(list)
         for found in letters:
             positions[found.partition].append(found.position)

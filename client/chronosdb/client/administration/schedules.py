@@ -38,7 +38,7 @@ from chronosdb.wire.zones import interval_warning, zone_name
 #: It has no NullHandler, so that warnings reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.schedules")
 
-#: Only keeps values encodable; the node enforces the real limits.
+#: This limit only keeps values encodable. The node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
 #: The lowest feature level of a node that accepts `AUTO`.
 _AUTO_LEVEL: Final = 1
@@ -85,7 +85,7 @@ class Schedule:
 
 
 class _PutAtLevel2(m.PutSchedule, frozen=True, array_like=True, tag=60):
-    """The same request, for a definition whose options an older node would ignore."""
+    """A `PutSchedule` that requires feature level 2, because an older node would ignore options."""
 
     level = 2
     feature = "expiry or overlap in a schedule"
@@ -198,6 +198,7 @@ class Schedules:
         return _schedule(reply.schedule)
 
     async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> m.ScheduleReply:
+        """Send a schedule's definition in the form that the node's feature level accepts."""
         if spec.level:
             request = _PutAtLevel2(0, name, spec, bool(paused), paused is False)
             return await self._cluster.call(request)
@@ -323,6 +324,7 @@ class Schedules:
         return reply.occurrences
 
     def _warn_of(self, when: m.Timetable) -> None:
+        """Warn if an interval will not keep to the same local time in the schedule's time zone."""
         if warning := interval_warning(when.every_ms, when.tz, self._now_ms()):
             warnings.warn(warning, ScheduleWarning, stacklevel=3)
 

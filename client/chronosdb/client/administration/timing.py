@@ -1,4 +1,4 @@
-"""The check of a schedule's timing where no node is at hand, as in a test or a build."""
+"""Validation of a schedule's timing without a node, as in a test or a build."""
 
 from __future__ import annotations
 

@@ -55,7 +55,10 @@ class IssuedSecret:
 
 
 class _CreateAtLevel3(m.CreateWebhook, frozen=True, array_like=True, tag=423):
-    """The same request, with credentials that an older node would ignore."""
+    """A `CreateWebhook` that requires feature level 3, because an older node ignores credentials.
+
+    The classes below likewise raise the level of a request that uses a newer field.
+    """
 
     level = 3
     feature = _CREDENTIALS
@@ -156,7 +159,8 @@ class Webhooks:
     ) -> Webhook:
         """Change a webhook's URL or settings, and keep its secret and its events; see `create`.
 
-        `headers` replaces all its own headers, and must be given again with a URL of another origin.
+        `headers` replaces all of the webhook's own headers. They must be given again if the new URL
+        has another origin.
         """
         given = webhook_settings(url, **settings)
         credentials = webhook_credentials(headers)
@@ -169,7 +173,10 @@ class Webhooks:
     async def rotate(
         self, topic: str, group: str, *, overlap: Duration = "1d", secret: str | None = None
     ) -> IssuedSecret:
-        """Issue a new secret, or take `secret`. During `overlap`, the earlier one signs too."""
+        """Replace the signing secret with `secret` or a generated one.
+
+        For the duration of `overlap`, calls are signed with the previous secret too.
+        """
         overlap_ms = span_ms("overlap", overlap, MAX_DELAY_MS)
         credentials = webhook_credentials(secret=secret)
         kind = m.RotateWebhook if credentials is None else _RotateAtLevel3

@@ -41,7 +41,7 @@ T = TypeVar("T")
 LEADER_POLL_S: Final = 0.25
 #: Check for a leader change if a response takes longer than this.
 SLOW_RESPONSE_S: Final = 1.0
-#: The requests that `call_each` has in flight.
+#: The most requests that `call_each` has in flight at once.
 IN_FLIGHT: Final = 64
 
 #: A request in flight: its connection and response future.
@@ -101,6 +101,10 @@ class Cluster:
         )
 
     async def _find_upgraded(self, request: m.Message, older: Connection) -> Connection:
+        """Return a connection to a node that supports `request`, which the node `older` lacks.
+
+        Raise Conflict if no reachable node does.
+        """
         if self.clustered:
             for node in (await older.call(m.DescribeCluster(0, None))).cluster.nodes:
                 with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
@@ -171,13 +175,15 @@ class Cluster:
     ) -> list[R]:
         """Pipeline requests to their partitions' leaders, and return the responses in order.
 
-        At most `budget` bytes are in flight, except that a larger request is sent alone. Each
+        Each item of `requests` is a partition, a function that builds the request, and its size.
+        The sizes in flight total at most `budget`, except that a larger request is sent alone. Each
         request has its own deadline.
 
         On failure, the list `outcomes` receives the response or error of each request begun so
         far, or None for one that was not sent.
 
-        `share` may take over the first attempt of a request, by returning its future.
+        `share` may merge the first attempt of a request into another request. It then returns the
+        future of the response, and otherwise None.
 
         Raises:
             ChronosError: the first failure. Later requests may have succeeded.
@@ -212,7 +218,8 @@ class Cluster:
                 await finish_oldest()
         except ChronosError as error:
             if outcomes is not None:
-                # A retryable error has already used up the timeout.
+                # Wait for the other requests, except after a retryable error, which has used up the
+                # timeout.
                 until_s = anyio.current_time() + (0 if error.retryable else self.retry.timeout_s)
                 outcomes += [*responses, error]
                 outcomes += [await _outcome(sent, expected, until_s) for _, _, sent, _ in in_flight]
@@ -253,7 +260,10 @@ class Cluster:
         self._refresher.update(reply)
 
     def note_leader(self, partition: Partition, connection: Connection) -> None:
-        """Refresh the cache in the background if it lacks a node that has acted as the leader."""
+        """Refresh the cache in the background unless it knows the node `connection` as leader.
+
+        Call this when that node has acted as the partition's leader.
+        """
         if self.clustered and self.leaders.of(partition) != connection.welcome.address:
             self._refresher.notify(partition.topic, connection)
 
@@ -365,6 +375,11 @@ class Cluster:
         sent_request: SentRequest | None,
         expected: type[R],
     ) -> R:
+        """Make one attempt in a cluster.
+
+        If the node is gone or no longer leads, and another leader is known, that one is tried at
+        once, without a backoff.
+        """
         connection, reply = sent_request or _send_on(await self.connection(partition), make_request)
         try:
             return await self.response(partition, connection, reply, expected)

@@ -1,8 +1,7 @@
 """One open connection to a node, with tasks that read, write and send keep-alive pings.
 
-State changes are synchronous: `send_request` queues a request, and the reader resolves its future.
-Only `run` performs I/O, unless the connection is on loan. When the connection is lost, all requests
-in flight fail.
+Only `run` performs I/O, unless the socket is lent to other threads; see `loan`. When the connection
+is lost, all requests in flight fail.
 """
 
 from __future__ import annotations
@@ -52,12 +51,12 @@ CLUSTER_DEAD_S: Final = 7.0
 WAITS: Final = 4
 #: How long closing may wait for the last frames to be written.
 FLUSH_S: Final = 0.5
-#: After a loan that did not pay off, the connection is not lent again for this long.
+#: After a loan that was unused or contended, the connection is not lent again for this long.
 LOAN_PAUSE_S: Final = 0.1
 
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
-#: What a node sends to a subscription of its own accord.
+#: The messages that a node sends to a subscription without being asked.
 Push: TypeAlias = m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
 Sink: TypeAlias = Callable[[Push], None]
@@ -98,7 +97,7 @@ class Connection:
         self._leavers: dict[int, Callable[[], object]] = {}
         #: Whether a write is unfinished, so that the stream may end inside a frame.
         self._writing = False
-        #: The callbacks for the end of that write.
+        #: The callbacks to call when the current write has finished.
         self._after_write: list[Callable[[], None]] = []
         #: Invariant: holds exactly the open replay streams; empty once the connection is lost.
         self._replays: dict[int, ReplaySink] = {}
@@ -115,7 +114,7 @@ class Connection:
         self._next_loan_s = self.opened_s
         #: The latest keep-alive ping.
         self._probe: ResponseFuture | None = None
-        #: The client's clock when that was sent.
+        #: The client's wall clock when that ping was sent.
         self._probed_ms = 0
         standalone = not welcome.address
         self._quiet_s = QUIET_S if standalone else CLUSTER_QUIET_S
@@ -169,7 +168,10 @@ class Connection:
             self._outbox.push(lambda: self._encode(make()))
 
     def after_write(self, callback: Callable[[], None]) -> None:
-        """Have `callback` called once the message that is being built has left this process."""
+        """Call `callback` once the message that is being built has been written to the socket.
+
+        This is for use inside the `make` function of `send_one_way`.
+        """
         self._after_write.append(callback)
 
     def bind(self, subscription: int, sink: Sink, leave: Callable[[], object]) -> None:
@@ -204,7 +206,10 @@ class Connection:
         return self._loss
 
     def lend(self) -> Loan | None:
-        """Lend the connection to other threads until the loop needs it; None if it is not idle."""
+        """Lend the socket to other threads until the event loop needs it again.
+
+        Return None if the connection is in use or cannot be lent now.
+        """
         in_use = self._pending or self._sinks or self._replays or self._loan or self._loss
         if in_use or anyio.current_time() < self._next_loan_s:
             return None
@@ -218,6 +223,10 @@ class Connection:
         return self._last_request
 
     def _register(self) -> tuple[ResponseFuture, bool]:
+        """Create the future of a new request, and return it with whether to send the request.
+
+        If the connection is lost or has too many requests in flight, the future has already failed.
+        """
         reply = ResponseFuture(self._next_request())
         if self._loss is not None:
             reply.resolve(to_failed(self._loss))
@@ -250,6 +259,7 @@ class Connection:
         return data
 
     def _encode_late(self, reply: ResponseFuture, make_request: RequestFactory) -> bytes:
+        """Build and encode a deferred request. On an error, fail its future and return no bytes."""
         try:
             return self._encode(make_request(reply.request))
         except ChronosError as error:
@@ -257,6 +267,10 @@ class Connection:
             return b""
 
     def _lose(self, error: ChronosError) -> None:
+        """Mark the connection as lost, and fail its requests and replays.
+
+        Only the first call counts.
+        """
         if self._loss is not None:
             return
         # Only requests in flight see a protocol error. Later ones get a retryable ConnectionLost.
@@ -312,12 +326,18 @@ class Connection:
         await anyio.aclose_forcefully(self._stream)
 
     def _leave_groups(self) -> None:
-        """End the open subscriptions in order. The node would take a mere disconnect for a crash."""
+        """Queue the requests that end each open subscription.
+
+        After a mere disconnect, the node would assume that the consumer had crashed.
+        """
         for leave in list(self._leavers.values()):
             leave()
 
     async def _write_after_cancellation(self) -> None:
-        """Send the last acks and releases, although the writer was cancelled with the consumers."""
+        """Send the last acks and releases after `run` was cancelled together with the consumers.
+
+        Do nothing if a write was interrupted, because the stream may then end inside a frame.
+        """
         if self._writing or self._loan or (self._loss is not None and not self.closed_by_client):
             return
         self._leave_groups()
@@ -362,6 +382,7 @@ class Connection:
                     self._after_write.pop(0)()
 
     async def _end_loan(self, loan: Loan) -> None:
+        """Take the socket back from other threads, with any request that they left unfinished."""
         unread = await loan.end()
         self._loan = None
         if not loan.paid_off:
@@ -375,6 +396,10 @@ class Connection:
         self._dispatch_received()
 
     async def _keep_alive(self) -> None:
+        """Ping the node when the connection is quiet, and raise ConnectionLost if it stays silent.
+
+        A ping is also sent when the client's clock needs to be compared with the node's again.
+        """
         while True:
             requested_s = anyio.current_time()
             quiet_s = min(self._received_s, self._sent_s) + self._quiet_s

@@ -10,7 +10,7 @@ from chronosdb.wire.errors import ChronosError
 
 
 class ConnectionLog:
-    """A log of one connection's outages, with one warning for each however long it lasts."""
+    """Logs one connection's outages, with a single warning for each, however long it lasts."""
 
     def __init__(self) -> None:
         #: The event loop time at which the current outage began.

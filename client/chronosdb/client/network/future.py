@@ -35,7 +35,8 @@ class ResponseFuture:
         self._response = response
         if self._arrived is not None:
             self._arrived.set()
-        callback, self._then = self._then, None  # It usually refers to this future.
+        # Drop the callback, which usually refers to this future and would form a reference cycle.
+        callback, self._then = self._then, None
         if callback is not None:
             callback(response)
 

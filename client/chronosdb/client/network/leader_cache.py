@@ -52,7 +52,11 @@ class LeaderCache:
         return () if known is None else known.leaders
 
     def peek(self, topic: str) -> Sequence[str]:
-        """Like `all`, but for other threads, which may now and then miss a cached topic."""
+        """Return the same as `all`, but safely from another thread.
+
+        A cached topic may occasionally appear to be missing, while the event loop reorders the
+        cache.
+        """
         known = self._topics.get(topic)
         return () if known is None else known.leaders
 

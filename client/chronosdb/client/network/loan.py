@@ -1,9 +1,9 @@
 """The loan of an idle connection to other threads, which then do its I/O themselves.
 
-Passing a request to the event loop's thread and its response back costs more than the request. So
-the loop may stop reading an idle connection and lend its socket, to one thread at a time. A
-borrower handles only the usual case: a prompt response that is not an error. In any other case it
-ends the loan and leaves its request to the loop, as if the loop had sent it.
+Passing a request to the event loop's thread, and its response back, costs more than the request
+itself. So the loop may stop reading an idle connection and lend its socket to one thread at a time,
+the *borrower*. A borrower handles only the usual case: a prompt response that is not an error. In
+any other case it ends the loan and leaves its request to the loop, as if the loop had sent it.
 
 No lock is taken, so that a signal handler can interrupt a borrower anywhere.
 """
@@ -34,9 +34,11 @@ R = TypeVar("R", bound=m.Answer)
 
 #: How long a borrower waits for its response, and so how long it can hold up other requests.
 BORROW_S: Final = 0.01
-#: The loop gives the connection up if a borrower, stopped by a signal handler, keeps it this long.
+#: If a borrower keeps the socket for this long after it is recalled, as when a signal handler has
+#: stopped that thread, the loop gives up the connection.
 RECALL_S: Final = 1.0
-#: How often the loop looks whether the node has sent something between requests, such as a Closing.
+#: How often the loop checks whether the node has sent something between requests, such as a
+#: Closing.
 CHECK_S: Final = 0.1
 _READ_BYTES: Final = 4096
 #: More than the plaintext of the records that one read can complete.
@@ -46,8 +48,9 @@ _TLS_READ_BYTES: Final = 64 * 1024
 class Loan:
     """A connection's socket while its event loop does not use it.
 
-    Invariant: whoever has popped `_token` alone uses the socket, the TLS session and the fields
-    that describe an unfinished request.
+    Invariant: only the thread that has popped the item of `_token` uses the socket, the TLS session
+    and the fields that describe an unfinished request. `list.pop` is atomic, so it serves as a lock
+    that never blocks.
     """
 
     def __init__(
@@ -100,7 +103,10 @@ class Loan:
 
     @property
     def paid_off(self) -> bool:
-        """Whether the loan has served a request, and held none up. Batching suits many threads."""
+        """Whether the loan has served a request, and no thread has found the socket in use.
+
+        If several threads publish at once, batching on the event loop serves them better.
+        """
         return self._used and not self._contended
 
     # ---- in any thread -----------------------------------------------------------------------
@@ -128,7 +134,9 @@ class Loan:
                 self._unread = b""
                 return response
         except TimeoutError as error:
-            self._failure = error if error.errno else None  # Only the kernel's has an errno.
+            # The kernel's timeout has an errno, and means that the connection has failed. Our own
+            # has none, and only means that the response is slow.
+            self._failure = error if error.errno else None
         except (OSError, ChronosError) as error:
             self._failure = error
         except BaseException:
@@ -158,6 +166,7 @@ class Loan:
             return None
 
     def _take(self) -> bool:
+        """Try to take the exclusive use of the socket, without waiting."""
         try:
             return self._token.pop()
         except IndexError:
@@ -165,6 +174,7 @@ class Loan:
             return False
 
     def _give_back(self) -> None:
+        """Give up the use of the socket, and wake the event loop if the loan must end."""
         if self.unfinished or self._failure:
             self.is_ending = True
         self._token.append(True)
@@ -180,7 +190,7 @@ class Loan:
     # ---- on the event loop -------------------------------------------------------------------
 
     async def end(self) -> bytes:
-        """Take the socket back, and return what a borrower has read of it but not handled.
+        """Take the socket back, and return any bytes that a borrower has read but not handled.
 
         Raises:
             ChronosError: the connection is unusable.
@@ -212,6 +222,7 @@ class Loan:
         self._recall()
 
     def _check(self) -> None:
+        """End the loan if the node has sent something while no borrower is reading."""
         if self._stream.has_input() and self._token:
             self._recall()
         else:

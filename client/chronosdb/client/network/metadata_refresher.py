@@ -19,7 +19,8 @@ from chronosdb.wire.errors import ChronosError, NotFound
 MIN_INTERVAL_S: Final = 0.05
 #: The number of nodes that must report a topic as missing. A single node may be lagging.
 NOT_FOUND_QUORUM: Final = 2
-#: Connect to further nodes after this many consecutive refreshes from a minority.
+#: After this many consecutive refreshes with connections to at most half of the nodes, ask the
+#: other nodes first.
 MAX_MINORITY_REFRESHES: Final = 4
 #: Try another node if there is no response within this time.
 RESPONSE_TIMEOUT_S: Final = 1.0
@@ -35,7 +36,8 @@ class _Refresh:
         self.notifier = notifier
         #: The number of nodes that reported the topic as missing.
         self.not_found = 0
-        #: Surrounds a lookup that began without a notifier, and may be waiting for absent nodes.
+        #: Encloses a lookup that began without a notifier. Such a lookup may be waiting for nodes
+        #: that are down, so it is cancelled as soon as there is a notifier to ask.
         self.blind_search = anyio.CancelScope()
 
 
@@ -50,7 +52,8 @@ class MetadataRefresher:
         self._refreshes: dict[str, _Refresh] = {}
         #: By topic, the address of the node that was asked last.
         self._last_queried: dict[str, str] = {}
-        #: Consecutive refreshes with connections to only a minority, which may be partitioned off.
+        #: The number of consecutive refreshes with connections to at most half of the nodes. Those
+        #: nodes may be cut off from the rest, and then know nothing of new leaders.
         self._minority_refreshes = 0
 
     async def refresh(self, topic: str) -> None:
@@ -74,6 +77,7 @@ class MetadataRefresher:
             self._nodes.changed.fire()  # Wake tasks that are connecting to a former leader.
 
     def _start(self, topic: str, notifier: Connection | None) -> _Refresh:
+        """Return the topic's running refresh, or start one. `notifier` is the node to ask first."""
         state = self._refreshes.get(topic)
         if state is None:
             state = self._refreshes[topic] = _Refresh(notifier)
@@ -84,6 +88,7 @@ class MetadataRefresher:
         return state
 
     async def _run(self, topic: str, state: _Refresh) -> None:
+        """Look up a topic's leaders, and do so again if a change is announced meanwhile."""
         again = True
         while again:
             notifier, state.notifier = state.notifier, None
@@ -155,6 +160,7 @@ class MetadataRefresher:
         return list(by_node.values())
 
     async def _described(self, topic: str, connection: Connection, state: _Refresh) -> bool:
+        """Ask one node for a topic's leaders, cache them, and return True on success."""
         with anyio.move_on_after(RESPONSE_TIMEOUT_S):
             try:
                 reply = connection.send_request(lambda request: m.DescribeTopic(request, topic))

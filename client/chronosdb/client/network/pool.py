@@ -169,6 +169,7 @@ class ConnectionPool:
         return entry
 
     async def _dial(self, text: str) -> Connection:
+        """Connect to the node at an advertised address, and check that it is of this cluster."""
         address = address_of(text)
         if address is None:
             raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
@@ -192,6 +193,7 @@ class ConnectionPool:
                 await entry.close(ConnectionLost("the connection was closed because it was idle"))
 
     def _on_connect(self, connection: Connection) -> None:
+        """Adopt a new connection, and warn if the node's data is not what we have used so far."""
         welcome = connection.welcome
         if self._instance and welcome.instance not in {0, self._instance}:
             logger.warning(

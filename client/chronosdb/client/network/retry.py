@@ -21,7 +21,8 @@ T = TypeVar("T")
 #: Errors after which the attempt may still have succeeded.
 _UNKNOWN: Final = (ConnectionLost, Timeout, NotLeader)
 
-#: A connection that has lasted this long was not dropped by a node that refuses the client.
+#: A connection that lasts this long resets the backoff. A node that refuses the client would have
+#: dropped it sooner.
 _STABLE_S: Final = 1.0
 
 #: Waits up to the given number of seconds after a failed attempt.
@@ -58,7 +59,9 @@ class Retry:
         with anyio.move_on_after(self.timeout_s):
             for delay_s in self.delays_s():
                 if not isinstance(reported, _UNKNOWN):
-                    reported = None  # A rejection says nothing about the next attempt.
+                    # Forget a rejection, because the next attempt may still take effect before the
+                    # deadline.
+                    reported = None
                 try:
                     return await attempt()
                 except ChronosError as error:
@@ -72,7 +75,7 @@ class Retry:
 
 
 class Redial:
-    """The pauses before a connection is opened again.
+    """Chooses the pauses before a connection is opened again.
 
     A running job keeps its lease only if its worker reconnects promptly. So failed attempts and
     short-lived connections back off separately: an earlier outage does not delay the next reconnect.

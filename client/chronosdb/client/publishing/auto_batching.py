@@ -35,10 +35,11 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.single import encode_single
 
-#: Roughly how long events wait behind earlier frames, whose leader may have failed. A busy node
-#: must answer sooner, because each slow frame costs a task.
+#: Roughly the longest time that events wait behind earlier frames, whose leader may have failed. It
+#: must exceed a busy node's usual response time, because each slow frame gets a task of its own.
 _MAX_WAIT_S: Final = 0.025
-#: Per partition. With only one, an event would often wait for two commits.
+#: The most frames in flight per partition. With only one, an event would often wait for two
+#: commits.
 _IN_FLIGHT_MAX: Final = 2
 
 
@@ -90,8 +91,9 @@ class _Frame:
         self.sent_request: SentRequest | None = None
         self.outcomes: Sequence[Outcome] = ()
         self.done = done
-        #: The `id()` of each event whose caller was cancelled. Retries omit them, so that an event
-        #: found missing does not appear later. Shared with the frames split off this one.
+        #: The `id()` of each event whose caller was cancelled. Retries omit these events: the
+        #: caller may have looked one up and found it missing, and it must not appear later. Frames
+        #: that are split off this one share the set.
         self.cancelled: set[int] = set()
         #: Indices of the events in the last attempt.
         self.sent: Sequence[int] = ()
@@ -183,6 +185,7 @@ class AutoBatcher:
     # ---- fast path ---------------------------------------------------------------------------
 
     def _send(self, frame: _Frame, queue: _Queue) -> None:
+        """Queue a frame's first attempt. More events can join it until the writer encodes it."""
         queue.in_flight += 1
         self._in_flight[frame] = None
         connection = self._cluster.open(frame.to.partition)
@@ -192,7 +195,8 @@ class AutoBatcher:
         reply = connection.send_deferred(partial(self._request, frame))
         frame.sent_request = connection, reply
         reply.then(partial(self._on_response, frame))
-        if not self._watched:  # Last, so that the connection's writer runs before the new task.
+        # Start the watcher last, so that the connection's writer runs before the new task.
+        if not self._watched:
             self._watched = True
             self._tasks.start_soon(self._watch)
 
@@ -215,6 +219,7 @@ class AutoBatcher:
         return m.Publish(request, topic, partition, memoryview(batch), acks, partitions)
 
     def _on_response(self, frame: _Frame, response: m.Answer) -> None:
+        """Finish a frame if all its events were newly stored, or else hand it to a retry task."""
         if frame not in self._in_flight:
             return  # The retry task handles the response.
         if isinstance(response, m.Published) and not response.duplicates:
@@ -238,6 +243,7 @@ class AutoBatcher:
     # ---- slow path ---------------------------------------------------------------------------
 
     async def _watch(self) -> None:
+        """Hand frames that stay in flight too long to retry tasks, so that later ones can go."""
         while slow := list(self._in_flight):
             await anyio.sleep(_MAX_WAIT_S)
             for frame in slow:
@@ -254,6 +260,7 @@ class AutoBatcher:
         self._release(frame)
 
     async def _retry(self, frame: _Frame) -> None:
+        """Finish a frame in its own task, splitting it if the node rejects some of its events."""
         outcomes: Sequence[Outcome] = ()
         try:
             with anyio.CancelScope() as frame.scope:
@@ -295,6 +302,7 @@ def row_of(event: Event) -> Row:
 
 
 def _results(frame: _Frame, response: m.Published) -> list[PublishResult]:
+    """Return one result per event of a frame, including events left out of the request."""
     names = cast("list[str]", [event.message_id for event in picked(frame.events, frame.sent)])
     found = results(names, frame.to.partition.number, response)
     if len(found) == len(frame.events):

@@ -180,13 +180,18 @@ class BufferedPublisher:
         self._raise_failures()
 
     async def finish(self) -> UnseenFailures:
-        """Flush at the end of the block, but return the failures if all their handles are held."""
+        """Send all buffered events at the end of the block, and return the unseen failures.
+
+        The application can still read those from its handles. If it has dropped the handle of a
+        failed event, the failures are raised here instead.
+        """
         await self._drain()
         if self._failures.has_discarded:
             self._raise_failures()
         return self._failures
 
     async def _drain(self) -> None:
+        """Send all buffered events without lingering, and wait for their outcomes."""
         for queue in self._queues.values():
             queue.full.set()
         await _settled(list(self._unsettled))
@@ -215,7 +220,9 @@ class BufferedPublisher:
         except BaseException:
             # The client is closing, so fail all remaining events.
             self._closed = True
-            self._failures.has_discarded |= bool(self._unsettled)  # The traceback holds handles.
+            # The exception's traceback keeps the handles alive, so their finalizers would not set
+            # this.
+            self._failures.has_discarded |= bool(self._unsettled)
             for sent in list(self._unsettled):
                 self._settle(sent, client_closed())
             raise
@@ -223,7 +230,8 @@ class BufferedPublisher:
     async def _send(self, batch: list[Sent]) -> None:
         outcomes = await publish_each(self._publish, [sent.event for sent in batch])
         self._settle_all(batch, outcomes)
-        batch.clear()  # An error's traceback can reach this frame, and must keep no handle alive.
+        # An error's traceback can reach this stack frame, and must not keep the handles alive.
+        batch.clear()
 
     def _settle_all(self, batch: Sequence[Sent], outcomes: Sequence[Outcome]) -> None:
         for sent, outcome in zip(batch, outcomes, strict=True):
@@ -240,7 +248,11 @@ class BufferedPublisher:
 
 
 async def _settled(handles: list[Sent]) -> None:
-    """Wait for results in a frame of its own, which keeps no handle alive afterwards."""
+    """Wait until each of `handles` has its outcome.
+
+    This is a separate function so that no loop variable keeps a handle alive afterwards. A handle's
+    finalizer is how we learn that the application has dropped it.
+    """
     for sent in handles:
         if not sent.done:
             await sent.settled()

@@ -36,7 +36,8 @@ _DEFAULTS: Final = {
 class Columns(NamedTuple):
     """Validated events as one list per field.
 
-    Invariant: each list has one item per event. An optional field that no event uses has none.
+    Invariant: each list has one item per event, except that the list of an optional field is empty
+    if no event uses the field.
     """
 
     message_ids: Sequence[str]
@@ -167,6 +168,7 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
 
 
 def _named(message_ids: Sequence[str | None], new_ids: IdGenerator) -> Sequence[str]:
+    """Return the message ids, with a new one in place of each None."""
     missing = message_ids.count(None)
     if not missing:
         return cast("Sequence[str]", message_ids)

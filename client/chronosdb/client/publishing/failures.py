@@ -1,4 +1,9 @@
-"""Failures of buffered events that the application has not seen."""
+"""Failures of buffered events that the application has not seen.
+
+A failure is *seen* once its `Sent` handle has raised it. The others are raised by a flush or when
+the client closes. If that is too late, they are reported as a warning when a handle is garbage
+collected.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,8 @@ class UnseenFailures:
         self._latest: tuple[str | None, ChronosError]
         #: Whether one of the handles is gone, so that the application can no longer see its error.
         self.has_discarded = False
-        #: Whether no flush will raise the failures, and nothing has reported them yet.
+        #: Whether to warn when a handle is dropped: no flush will follow, and nothing was reported
+        #: yet.
         self._must_warn = False
         self._was_checked = False
 
@@ -52,11 +58,11 @@ class UnseenFailures:
         return 0 < self._count == self._added and not self._was_checked
 
     def close(self) -> None:
-        """Warn from now on if a handle is discarded with an unseen error, because no flush follows."""
+        """Note that no flush will follow, so that dropping an unseen failure's handle warns."""
         self._must_warn = True
 
     def check(self, remedy: str = "") -> None:
-        """Raise a summary of the failures, if any, with the type of the first one."""
+        """Raise one error that sums up the unseen failures, if any. It has the first one's type."""
         self._must_warn = False
         self._was_checked = True
         if self._count:
@@ -68,7 +74,10 @@ class UnseenFailures:
         self._listed.pop(number, None)
 
     def _discard(self) -> None:
-        """Note that a handle is gone. Runs in any thread, at the latest when the process exits."""
+        """Note that the handle of an unseen failure was garbage collected, and warn if needed.
+
+        This is a finalizer, so it can run in any thread, at the latest when the process exits.
+        """
         self.has_discarded = True
         if self._must_warn:
             self._must_warn = False
@@ -91,7 +100,10 @@ class UnseenFailures:
 
 
 class LeftFailures:
-    """The failures that a client's finished publishers have left to their handles."""
+    """The unseen failures of a client's finished publishers.
+
+    The application may still read them from its handles. Otherwise closing the client raises them.
+    """
 
     def __init__(self) -> None:
         self._left: list[UnseenFailures] = []

@@ -14,11 +14,12 @@ from chronosdb.wire.meta import encode_meta
 
 
 class Guard:
-    """Conditions for `publish(replace=True, guard=...)`, which save look-ups before it.
+    """Conditions for `publish(replace=True, guard=...)`, which the node checks for the caller.
 
-    If one does not hold, the publish raises `Conflict` and stores nothing. Repeating the content of
-    the id's newest event is a duplicate. A guard needs the grant `read` on each topic that it
-    concerns, and a node that is newer than 0.5.0.
+    They save a look-up before the publish. If a condition does not hold, the publish raises
+    `Conflict` and stores nothing. Publishing the same content as the id's newest event counts as a
+    duplicate. A guard needs the grant `read` on each topic that it names, and a node that is newer
+    than 0.5.0.
 
     Args:
         headers: A pending event with the id must have these headers, and the same key. With None,

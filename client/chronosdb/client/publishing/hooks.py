@@ -23,13 +23,18 @@ class Publication:
 
     topic: str
     events: Sequence[Event]
-    #: Whether the call only collects the event, for a buffered publisher, a transaction or later.
+    #: Whether the call only collects the event, which is sent later: by a buffered publisher, by a
+    #: transaction, or after `prepare_event`.
     deferred: bool = False
-    #: One for each event, once a call that is not deferred has succeeded.
+    #: The result of each event, once a call that is not deferred has succeeded.
     results: Sequence[PublishResult] = ()
 
     def add_headers(self, headers: Meta) -> None:
-        """Add headers to each event, unless it has one of them already or lacks the room."""
+        """Add `headers` to each event.
+
+        An event is left unchanged if it already has any of them, or if its headers would become too
+        large.
+        """
         if headers:
             self.events = [self._with_headers(event, headers) for event in self.events]
 
@@ -74,7 +79,7 @@ def hooked(publication: Publication) -> Iterator[Publication]:
 
 
 def deferred(topic: str, event: Event) -> Event:
-    """Return an event that is published later, with the headers that the hooks add now."""
+    """Run the hooks for an event that will be sent later, and return it with their headers."""
     if not publish_hooks:
         return event
     with hooked(Publication(topic, [event], deferred=True)) as publication:

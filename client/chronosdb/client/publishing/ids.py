@@ -19,7 +19,8 @@ class IdGenerator:
 
     def __init__(self, seams: Seams) -> None:
         self._seams = seams
-        #: The id that may be used next. It is popped, so that no two calls can both use it.
+        #: Holds the lowest id that may be used next. A call pops it, which is atomic, so that two
+        #: threads cannot both use it.
         self._next = [0]
 
     def take(self, count: int) -> list[str]:

@@ -81,6 +81,7 @@ def prepare_event(
         expires_after=expires_after,
         now_ms=_SEAMS.now_ms,
     )
+    # Encode the headers only to validate them.
     encode_meta(event.meta)
     return deferred(topic, event)
 

@@ -32,7 +32,8 @@ async def publish_each(
     try:
         return [*await (first or publish(events))]
     except ChronosError as error:
-        for key in OUTCOME_KEYS:  # Indices into this batch mean nothing to one event's sender.
+        # These indices refer to the batch, and mean nothing to the sender of one event.
+        for key in OUTCOME_KEYS:
             error.details.pop(key, None)
         # Retryable errors and a missing or recreated topic affect all events alike.
         if error.retryable or isinstance(error, NotFound) or len(events) == 1:

@@ -43,7 +43,11 @@ _KEY_CHARS: Final = 256
 
 
 class ReusingCall(NamedTuple):
-    """A call with `replace` or `if_pending`, and what identifies it and its repeats."""
+    """A publish call with `replace` or `if_pending`, which reuses the ids of earlier events.
+
+    A message id cannot deduplicate the retries of such a call. So the call has its own `id`, from
+    which `replace_token` derives a token for each request.
+    """
 
     reuse: Reuse
     id: bytes
@@ -52,7 +56,11 @@ class ReusingCall(NamedTuple):
     guard: Guard | None = None
 
     def request(self, connection: Connection | None) -> Callable[..., m.Replace]:
-        """Return the constructor of the request that is about to be sent on a connection."""
+        """Return the constructor of the request to send now on `connection`.
+
+        If the call has been delayed and the node is new enough, the request says for how long. The
+        node then judges which events were pending as of the time of the call.
+        """
         if self.guard is not None:
             return request_of(self.guard)
         if connection is None or connection.welcome.feature_level < m.ReplaceUnstarted.level:
@@ -109,6 +117,7 @@ async def _publish(
     shared: SharedFrames,
     reusing: ReusingCall | None,
 ) -> list[PublishResult]:
+    """Publish events to a topic that is believed to have `partitions` partitions."""
     pieces: list[_Piece] = []
     widest = columns.widest
     for number, group in columns.by_partition(partitions).items():
@@ -199,7 +208,10 @@ def reusing_call(
     seams: Seams,
     guard: Guard | None = None,
 ) -> ReusingCall | None:
-    """Identify a call that reuses ids. Return None for a plain publish."""
+    """Check the arguments of a call that reuses ids, and give the call its own id.
+
+    That id is `idempotency_key`, or else a generated one. Return None for a plain publish.
+    """
     if guard is not None and not (isinstance(guard, Guard) and reuse == REPLACE):
         raise InvalidArgument("guard takes a Guard, and needs replace=True without other options")
     if idempotency_key is None:
@@ -217,7 +229,10 @@ def reusing_call(
 
 
 def replace_token(call_id: bytes, first: int, ids: Iterable[bytes]) -> bytes:
-    """Return the token of the request that holds a call's events from index `first` on."""
+    """Return the token by which a node recognizes a retry of one request of a `ReusingCall`.
+
+    The request holds the events with `ids`, which begin at index `first` of the call.
+    """
     content = b"\xff".join((b"%d" % first, *ids, b"", call_id))  # Ids are UTF-8, and not empty.
     return blake2b(content, digest_size=16, person=b"replace").digest()
 
@@ -239,6 +254,7 @@ def publish_request(
 def _in_order(
     columns: Columns, pieces: Sequence[_Piece], responses: Sequence[m.Published]
 ) -> list[PublishResult]:
+    """Merge the responses into one result per event, in the order of the call's events."""
     found = [
         results(picked(columns.message_ids, piece.indices), piece.partition, response)
         for piece, response in zip(pieces, responses, strict=True)

@@ -49,7 +49,7 @@ class SmallBatch:
 
 @dataclass(slots=True, weakref_slot=True)
 class _Frame:
-    """The batches of one request, each with the future of its own response."""
+    """One publish request that several batches share. Each has a future for its own response."""
 
     members: list[tuple[SmallBatch, ResponseFuture]] = field(default_factory=list)
     nbytes: int = 0
@@ -87,7 +87,8 @@ class _Frame:
         elif (
             shared and isinstance(response, m.Failed) and isinstance(to_error(response), REJECTIONS)
         ):
-            # Nothing was stored, and the cause may be one batch, or their total size.
+            # Nothing was stored. The cause may be one batch or their total size, so send each one
+            # alone.
             for batch, reply in self.members:
                 connection.send_deferred(batch).then(reply.resolve)
         else:
@@ -103,7 +104,10 @@ class SharedFrames:
         self._newest = WeakValueDictionary[Hashable, _Frame]()
 
     def share(self, connection: Connection, batch: RequestFactory) -> ResponseFuture | None:
-        """Queue a `SmallBatch` and return the future of its response; ignore other requests."""
+        """Queue a `SmallBatch`, in an unsent request if possible, and return its response future.
+
+        Return None for any other kind of request, which the caller then sends itself.
+        """
         if not isinstance(batch, SmallBatch):
             return None
         key = connection, batch.partition, batch.partitions, batch.acks

@@ -49,7 +49,7 @@ class ReplayChunk:
         self.times = self.batch.due if by == "scheduled" else self.fired or self.published
 
     def time_by(self, by: ReplayBy, index: int) -> int | None:
-        """Return the time that orders an event, or None if the replay has another order."""
+        """Return an event's time in the order `by`, or None if the replay has another order."""
         return self.times[index] if by == self.by else None
 
     def place_after(self, index: int, first: m.ReplayPlace) -> m.ReplayPlace:

@@ -106,6 +106,11 @@ class Replay:
             self._close()
 
     async def _next_source(self) -> Source | None:
+        """Return the source that has the next event, or None at the end of the replay.
+
+        With `follow`, a last stage that waits for new events begins when the stored ones are used
+        up.
+        """
         stages = self._stages if self._stages is not None else await self._begin()
         while stages:
             source = await stages[0].next()
@@ -118,6 +123,11 @@ class Replay:
         return None
 
     async def _begin(self) -> deque[Merge]:
+        """Create the partitions' sources, and return the merges in which to read them.
+
+        By offset, each partition has its own merge and is read in turn. Any other order has one
+        merge of all partitions.
+        """
         topic = await self._topics.describe(self._options.topic)
         partitions = await self._partitions(topic.partitions)
         sequential = self._options.by == "offset"
@@ -139,7 +149,11 @@ class Replay:
         return self._stages
 
     async def _partitions(self, count: int) -> Sequence[int]:
-        """Return the partitions to stream. Streams are limited, so a key gets only those it uses."""
+        """Return the partitions to read.
+
+        The number of open streams is limited. So a replay of one key reads only the partitions that
+        have its events, or that are likely to get them.
+        """
         options = self._options
         if options.partition is not None:
             return (options.partition,)
@@ -155,6 +169,7 @@ class Replay:
         return sorted(chosen)
 
     async def _has_events(self, partition: int) -> bool:
+        """Tell whether a partition has any event that this replay selects."""
         options = replace(self._options, partition=partition)
         probe = Replay(
             self._cluster,

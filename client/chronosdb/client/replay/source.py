@@ -149,7 +149,7 @@ class Source:
         self._follows = True
 
     def follow_from_end(self) -> None:
-        """Make a closed stream skip the events that were committed when it was last opened."""
+        """Make a closed stream follow only the events committed since it was last opened."""
         self.opened(m.ReplayPlace(NO_CUT, self.first.until, 0, self.first.topic))
         self._ended = False
         self._follows = True
@@ -244,6 +244,10 @@ class Source:
         self._wakeup.set()
 
     def _checked(self, message: m.Replayed) -> ReplayChunk:
+        """Parse a received batch, and charge it to the stream's credit.
+
+        Only a batch of a single event may exceed the credit that is left.
+        """
         chunk = ReplayChunk(message, self._options.by, self.partition)
         nbytes = len(chunk.batch.blob)
         if self._granted <= 0 or (nbytes > self._granted and chunk.batch.count > 1):
@@ -255,6 +259,11 @@ class Source:
         return chunk
 
     def _end(self, message: m.ReplayEnd) -> None:
+        """Handle the end of the stream.
+
+        After a retryable error, or any error from a follower, the stream is only closed, so that it
+        will be opened again.
+        """
         if self._connection is not None:
             self._connection.unbind_replay(self._stream)
             self._connection = None
@@ -332,7 +341,7 @@ async def open_all(cluster: Cluster, sources: Sequence[Source], *, ahead: bool =
 
 
 async def _open_on_followers(cluster: Cluster, sources: Sequence[Source]) -> None:
-    """Try to open on followers those closed streams that prefer one."""
+    """Try to open each closed stream that prefers a follower on one of its followers."""
     wanted = [s for s in sources if s.prefers_follower and s.closed and not s.has_head]
     if not wanted:
         return

@@ -68,6 +68,7 @@ class Tail:
         return None
 
     async def _read(self, merge: Merge, sources: Sequence[Source]) -> None:
+        """Pass events from the streams to `receive`, one at a time, until the tail ends."""
         try:
             with self._scope:
                 while source := await _next_source(merge):
@@ -120,6 +121,7 @@ async def open_tail(
 
 
 async def _next_source(merge: Merge) -> Source | None:
+    """Wait for the source that has the next event, retrying through outages without limit."""
     while True:
         try:
             return await merge.next()

@@ -11,7 +11,12 @@ _ENDED: Final = object()
 
 
 def start_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
-    """Run a coroutine until it has to wait. Return its rest, if any, which must be awaited at once."""
+    """Run a coroutine in `context` until it first has to wait.
+
+    Return None if it has finished. Otherwise return an awaitable that runs the rest of it. The
+    caller must await that at once, because the event loop has not yet seen what the coroutine waits
+    for.
+    """
     request = context.run(next, coroutine.__await__(), _ENDED)
     return None if request is _ENDED else _rest(context, coroutine, request)
 
@@ -23,7 +28,7 @@ async def run_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> None
 
 
 def awaited_by(coroutine: Any) -> Any:
-    """Return what a suspended coroutine awaits, also if that has its own context."""
+    """Return the object that a suspended coroutine awaits, looking through `start_in`'s wrapper."""
     awaited = coroutine.cr_await
     if getattr(awaited, "gi_code", None) is _rest.__code__:
         return awaited.gi_frame.f_locals["coroutine"]
@@ -34,6 +39,10 @@ def awaited_by(coroutine: Any) -> Any:
 def _rest(
     context: Context, coroutine: Coroutine[Any, Any, None], request: object
 ) -> Generator[Any, Any, None]:
+    """Drive a started coroutine to its end, as `await` does, but run each step in `context`.
+
+    `request` is the value that it has last yielded for the event loop.
+    """
     resume: Callable[[Any], Any]
     while True:
         try:

@@ -1,4 +1,7 @@
-"""Logging that goes on while nobody reads the output, as when a container runtime stalls."""
+"""Logging that does not block the process when nobody reads its output.
+
+That happens when a container runtime stalls, for example.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,19 @@ from itertools import count
 from typing import Final
 
 AUDIT_LOGGER: Final = "chronosdb.audit"
-#: In each second, callers wait this long for their lines. A kill then rarely finds one queued.
+#: Callers wait for their lines to be written, for at most this long in each second. Lines are then
+#: rarely still queued when the process is killed.
 _WAIT_S: Final = 0.02
-#: At exit, the reader gets this long to take what is queued.
+#: At exit, wait this long for the queued lines to be written.
 _FLUSH_S: Final = 1.0
 
 
 @dataclass(slots=True)
 class _Lines:
-    """Numbered lines of one kind. The oldest are dropped, so a failure's last words remain."""
+    """A bounded queue of numbered lines of one kind.
+
+    When it is full, the oldest are dropped, so that the last lines before a failure remain.
+    """
 
     name: str
     limit_bytes: int
@@ -49,8 +56,8 @@ class LogQueue(logging.Handler):
     """Writes to a file descriptor from a thread, through bounded queues.
 
     Audit records have their own queue, so other lines cannot displace them. The output says how
-    many lines are missing. The standard library's QueueListener blocks at exit, and on a full
-    queue its QueueHandler prints a traceback to the same stalled stream.
+    many lines were dropped. The standard library's classes would not do: its QueueListener blocks
+    at exit, and on a full queue its QueueHandler prints a traceback to the same stalled stream.
     """
 
     def __init__(self, fd: int, limit_bytes: int = 4 * 1024 * 1024) -> None:
@@ -112,10 +119,12 @@ class LogQueue(logging.Handler):
         return not (self._writing or self.lines.queue or self.audit.queue)
 
     def _oldest(self) -> _Lines | None:
+        """Return the queue that has the oldest line, or None if both are empty."""
         waiting = (lines for lines in (self.lines, self.audit) if lines.queue)
         return min(waiting, key=lambda lines: lines.queue[0][0], default=None)
 
     def _gap(self) -> bytes:
+        """Return warnings about the dropped lines that have not been reported yet."""
         cause = "were dropped, because standard error did not take them"
         return b"".join(
             _encoded(self._warning(f"{lines.dropped - lines.reported} {lines.name} {cause}"))
@@ -127,6 +136,7 @@ class LogQueue(logging.Handler):
         return self.format(logging.LogRecord(__name__, logging.WARNING, "", 0, text, None, None))
 
     def _run(self) -> None:
+        """In the thread: write the queued lines in order, forever."""
         while True:
             with self._changed:
                 self._writing = b""

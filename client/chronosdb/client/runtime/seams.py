@@ -61,7 +61,8 @@ class Seams:
     random_bytes: Callable[[int], bytes] = os.urandom
     #: A float in [0, 1): jitter of back-off.
     unit: Callable[[], float] = random.random
-    #: Waits until a handler's thread sets the event. Virtual time must not jump meanwhile.
+    #: Waits until a handler's thread sets the event. Tests replace it, to keep virtual time from
+    #: advancing meanwhile.
     wait_for_thread: Callable[[anyio.Event], Awaitable[None]] = methodcaller("wait")
     #: The host name and process id that a group member reports.
     process: Callable[[], tuple[str, int]] = _this_process
@@ -84,7 +85,7 @@ async def open_tcp(host: str, port: int) -> ByteStream:
 
 
 def drop_in_forks(owner: object, connected: socket.socket) -> None:
-    """Keep a socket from staying open in a forked child, for as long as `owner` exists."""
+    """Have forked children drop their copy of a socket, for as long as `owner` exists."""
     _sockets[owner] = connected
 
 

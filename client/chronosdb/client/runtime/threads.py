@@ -38,8 +38,8 @@ def start_daemon(
 ) -> None:
     """Run `function` in an operating system thread that does not delay interpreter exit.
 
-    `on_end` is the thread's last action. The interpreter can crash if it exits before that, while
-    the thread still switches greenlets.
+    `on_end` is the thread's last action, so wait for it before exiting. The interpreter can crash
+    if it exits while the thread still switches greenlets.
     """
     gevent = _gevent()
 
@@ -53,7 +53,8 @@ def start_daemon(
 
     if gevent:
         gevent.get_hub()  # Two threads that create the first hub at once deadlock on an import.
-        # An event loop in a greenlet would count as running in every other greenlet too.
+        # Use a real thread. An event loop in a greenlet would count as running in every other
+        # greenlet too.
         gevent.monkey.get_original("_thread", "start_new_thread")(run, ())
     else:
         threading.Thread(target=run, name=name, daemon=True).start()
@@ -77,7 +78,11 @@ def new_queue() -> SimpleQueue[Any]:
 
 
 def forget_async_library() -> None:
-    """Let code in a context copied from an async task start an event loop of its own."""
+    """Clear sniffio's note of the running async library in the current context.
+
+    A context that was copied from an async task has that note, which would keep code in another
+    thread from starting an event loop of its own.
+    """
     if sniffio := sys.modules.get("sniffio"):
         sniffio.current_async_library_cvar.set(None)
 

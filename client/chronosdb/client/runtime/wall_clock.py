@@ -1,4 +1,7 @@
-"""The time from which a client counts relative times: its own, unless the node's differs."""
+"""The clock from which a client counts relative times, such as `after=`.
+
+It is the machine's own clock, corrected if that differs from a node's by more than the node allows.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ class _Reading(NamedTuple):
 
     #: What to add to the client's clock; 0 if the clocks agree.
     correction_ms: int
+    #: The largest difference that the node tolerates.
     skew_ms: int
     #: The client's wall clock and monotonic clock at that moment.
     own_ms: int
@@ -54,12 +58,19 @@ class WallClock:
         return self._has_stepped(reading) or (is_old and reading.correction_ms != 0)
 
     def compare(self, node_ms: int, asked_ms: int, skew_ms: int) -> None:
-        """Take a node's time, which has just arrived. It was requested when `own_ms` was `asked_ms`."""
+        """Compare our clock with the node's time `node_ms`, which has just arrived.
+
+        `asked_ms` is our own time when the request was sent. A difference of up to `skew_ms` is
+        tolerated, and a larger one is corrected from now on.
+        """
         own_ms = self.own_ms()
         if not skew_ms or not 0 <= own_ms - asked_ms <= skew_ms:
-            return  # The node is too old to say, or the response was too slow to tell.
+            # The node is too old to state a tolerance, or the response was too slow for a useful
+            # comparison.
+            return
         differs = not asked_ms - skew_ms <= node_ms <= own_ms + skew_ms
-        # Of the possible corrections, the largest makes no event early.
+        # The node read its clock between our request and now. Assume the earliest moment: that
+        # gives the largest correction, which makes no event early.
         correction_ms = node_ms - asked_ms if differs else 0
         self._reading = _Reading(correction_ms, skew_ms, own_ms, self._steady_ms())
         if differs and not self._has_warned:

@@ -88,7 +88,11 @@ class Bridge:
 
 
 class _Block(Generic[T]):
-    """An `async with` block that one task holds open, because cancel scopes belong to a task."""
+    """An `async with` block that another thread enters and exits.
+
+    One task holds it open in between, because a cancel scope must be entered and exited by the same
+    task.
+    """
 
     def __init__(
         self, portal: Portal, manager: AbstractAsyncContextManager[T], on_close: Exception | None
@@ -120,11 +124,13 @@ class _Block(Generic[T]):
         return can_wait and self.call.result.wait()
 
     async def _finish(self) -> None:
+        """Exit the block because the client is closing, and wait until that is done."""
         self._changed.fire()
         while not self.call.result.done:
             await self._changed.wait()
 
     async def _hold(self) -> bool:
+        """Enter the block, wait to be told to exit, and return whether the error was suppressed."""
         try:
             async with AsyncExitStack() as stack:
                 self._value = await stack.enter_async_context(self._manager)
@@ -155,7 +161,8 @@ class _ReadAhead(Generic[T]):
     def __init__(self, items: Callable[[], AsyncIterator[T]]) -> None:
         self._items = items
         self.send, self.receive = anyio.create_memory_object_stream[T](_AHEAD)
-        #: Why the items ended early. It is for the consuming thread, and not for `close`.
+        #: The error that ended the iteration early. It is raised in the consuming thread, so that
+        #: closing the client does not raise it.
         self.error: Exception | None = None
         #: Payload bytes of the buffered items.
         self._nbytes = 0

@@ -289,7 +289,7 @@ class SyncClient(SyncWrapper[Client]):
         return call.results[0]
 
     def _direct(self) -> DirectPublisher | None:
-        """Return the path on which the calling thread publishes itself, if this client has one."""
+        """Return the `DirectPublisher` with which the calling thread can send, if there is one."""
         return None
 
     def close(self) -> None:
@@ -502,6 +502,7 @@ class _OwningClient(SyncClient):
             connected.thread.close()
 
     def _in_this_process(self) -> _Connected:
+        """Return this process's thread and client, and connect first if it has none."""
         process = os.getpid()
         if process not in self._connected:
             with self._locks.setdefault(process, new_lock()):

@@ -17,8 +17,9 @@ from chronosdb.client.sync.portal import Portal, open_portal
 
 Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
 
-#: A forked child keeps its parent's entries. Collecting an inherited event loop would unregister
-#: sockets from the epoll instance that both processes share.
+#: The threads that are running. A forked child keeps its parent's entries on purpose: if an
+#: inherited event loop were garbage collected, it would unregister sockets from the epoll instance
+#: that both processes share.
 _running: set[ClientThread] = set()
 
 
@@ -81,8 +82,9 @@ class ClientThread:
                 await self._stop.wait()
 
 
-# The first finalizer registers the exit handler that turns all finalizers off. That handler must
-# run after ours, because publishers rely on finalizers to report failures that nobody has seen.
+# Creating the first finalizer registers weakref's exit handler, which turns all finalizers off. Do
+# that now, so that it runs after our own handler below. Publishers rely on finalizers to report
+# failures that nobody has seen.
 weakref.finalize(ClientThread, _running.clear).detach()
 
 

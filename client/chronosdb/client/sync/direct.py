@@ -1,7 +1,8 @@
 """Single publishes that the calling thread sends itself, on a connection that the loop has lent.
 
-A publish that finds no loan, or one in use, runs on the event loop, which batches those of many
-threads. It then leaves its connection on loan, if nothing else is using it.
+A publish that finds no loan, or finds it in use, runs on the event loop, which batches the
+publishes of many threads. Afterwards the loop lends the connection out, if nothing else is using
+it. See `network.loan`.
 """
 
 from __future__ import annotations
@@ -65,9 +66,14 @@ class DirectPublisher:
         first: FirstAttempt | None,
         reusing: ReusingCall | None,
     ) -> PublishResult:
+        """Publish on the event loop, or finish the attempt `first`.
+
+        Then lend the connection out.
+        """
         if reusing is None:
             result = await self._publish(topic, event, acks, first)
-        else:  # The token is that of any first attempt, so the node replaces only once.
+        # Any first attempt had the same token, so the node replaces only once.
+        else:
             [result] = await self._publish_many(topic, [event], acks=acks, reusing=reusing)
         # A greenlet that blocked in a socket call would stop all others.
         if not has_greenlets():

@@ -48,7 +48,7 @@ class Call(Generic[T]):
         except Exception as error:  # noqa: BLE001 - raised in the calling thread
             self.result.fail(error)
         else:
-            # Last, so that the woken thread does not have to wait for the interpreter lock.
+            # Resolve as the last step, so that the woken thread does not have to wait for the GIL.
             if not self.result.done:
                 self.result.resolve(value)
 
@@ -73,7 +73,7 @@ class Portal:
         self._thread = this_thread()
         self._closed = False
         self._calls: set[Call[Any]] = set()
-        #: Calls that `close` does not cancel, each with a function that ends it in order.
+        #: The calls that `close` does not cancel, each with a function that ends it gracefully.
         self.finishers: dict[Call[Any], Callable[[], Awaitable[None]]] = {}
 
     @property
@@ -108,7 +108,10 @@ class Portal:
         raise RuntimeError("a blocking client call on the client's own event loop would deadlock")
 
     async def close(self) -> None:
-        """Cancel ordinary calls and end the others in order, raising the first error of those."""
+        """Cancel the ordinary calls, then end those in `finishers` gracefully, newest first.
+
+        Raise the first error with which one of the latter has ended.
+        """
         self._closed = True
         for call in self._calls.copy() - self.finishers.keys():
             call.cancel()
@@ -116,7 +119,8 @@ class Portal:
         for finish in reversed(finishing.values()):
             await finish()
         for call in finishing:
-            # A thread that was just entering a block cancels it, and raises that error itself.
+            # Skip a cancelled call. Its thread was just entering the block, and raises the error
+            # itself.
             if call.result.error is not None and not call.is_cancelled:
                 raise call.result.error
 
