@@ -24,14 +24,21 @@ class Layout(NamedTuple):
     partitions: int = 1
 
     def like_queue(self, db: SyncClient, topic: str, queue_topic: str, group: str) -> Layout:
-        """Make a new priority fair if its queue is, so that the queue's limits per key apply to it."""
+        """Return the layout for `topic`, which holds one band of priorities of a queue.
+
+        A band without a group yet becomes fair if the queue's main topic is, so that the queue's
+        limits per key apply to it too.
+        """
         if self.fair or queue_topic == topic:
             return self
         is_fair = _mode(db, queue_topic, group) == "fair" and _mode(db, topic, group) is None
         return self._replace(fair=is_fair)
 
     def create_group(self, db: SyncClient, topic: str, group: str) -> Literal["fair"] | None:
-        """Create a group unless it exists. Return the mode if it was asked for, and the group has it."""
+        """Create a group unless it exists.
+
+        Return "fair" if the layout asks for that mode and the group has it, and otherwise None.
+        """
         if self.fair:
             try:
                 db.create_group(topic, group, mode="fair")

@@ -1,8 +1,8 @@
-"""Which waiting Celery task a new one replaces. The transport and the outbox relay both ask here.
+"""Decides which waiting Celery tasks a new one replaces, for the transport and the outbox relay.
 
-A *schedule* is a task's first run, planned for some time. It replaces the waiting schedules that have
-its queue, task id, key and task name, whatever their priorities. Nothing else replaces or is replaced.
-A schedule's event has the task's id, or else a second id that includes the task's name and key.
+A *schedule*, here, is a task's first run that has an ETA. It replaces the waiting schedules with
+the same queue, task id, key and task name, whatever their priorities. These are its *rivals*. No
+other task replaces or is replaced.
 
 A relay may run without Celery, so this module does not import it.
 """
@@ -32,10 +32,10 @@ _BANDS_MS: Final = 1000
 
 
 class Identity(NamedTuple):
-    """What a schedule replaces."""
+    """The fields that a schedule shares with those it replaces, and the event ids it may take."""
 
     task_id: object
-    #: None for any task.
+    #: The task's name, or None to replace a task of any name.
     task: str | None
     key: bytes | None = None
 
@@ -52,7 +52,7 @@ class Identity(NamedTuple):
 
     @property
     def rival_headers(self) -> dict[str, str | bool]:
-        """Event headers that prove that `replaces` holds for an event with the same key."""
+        """Headers that prove an event with the same key to be a rival, for use in a `Guard`."""
         return {SCHEDULE: True} if self.task is None else {SCHEDULE: True, "task": self.task}
 
     def replaces(self, earlier: Event | StoredEvent) -> bool:
@@ -66,7 +66,10 @@ class Identity(NamedTuple):
         topics: Iterable[str],
         waiting: Callable[[str, str, bytes | None], Event | StoredEvent | None],
     ) -> dict[tuple[str, str], object]:
-        """Return the send ids of the schedules to replace, by topic and event id."""
+        """Find the rivals in `topics`, and return their send ids by topic and event id.
+
+        `waiting(topic, id, key)` returns the pending event with that id, or None.
+        """
         return {
             place: event.meta.get("send_id")
             for place in product(topics, (self.first_id, self.second_id))
@@ -84,7 +87,7 @@ class Bands:
         self._by_queue: dict[str, set[str]] = {}
 
     def beside(self, topic: str) -> list[str]:
-        """Return a topic that is being written to, and the others of its queue."""
+        """Return `topic` and the topics of all other bands of the same queue."""
         if not 0 <= self._now_ms() - self._read_ms < _BANDS_MS:
             by_queue: dict[str, set[str]] = {}
             for one in self._db.topics():
@@ -104,7 +107,7 @@ def look_up(db: SyncClient, topic: str, name: str, key: bytes | None = None) -> 
 
 
 def task_headers(payload: bytes) -> Mapping[str, Any]:
-    """Return the headers in the payload of a task's event; none if it is something else."""
+    """Return the Celery headers in an event's payload, or an empty dict if it is not a task."""
     with suppress(ValueError, LookupError, TypeError, RecursionError):
         headers = dict(json.loads(payload)["headers"])
         if {"task", "id"} <= headers.keys():

@@ -1,8 +1,18 @@
 """A Celery broker: `app.conf.broker_url = "chronos://host:9000"`. See docs/integrations.md.
 
-kombu has no entry point for transports, but it imports those of serializers when it starts. One of
-them names this module, so the URL scheme needs no import in the application. Every program that
-uses kombu therefore imports this module, which must stay light.
+kombu has no entry point for transports, but it imports the entry points of serializers when it
+starts. We register this module as one, so the URL scheme needs no import in the application. Every
+program that uses kombu therefore imports this module, which must stay light.
+
+`transport` and `channel` implement kombu's interfaces. `broker` routes each message in the process
+that sends it. The package uses these terms:
+
+- A *stored* queue is a set of topics, one for each *band* of priorities (`queues`).
+- A *temporary* queue, or *mailbox*, exists only in one process's memory (`mailboxes`).
+- A *send id* identifies one publish of a message, and stays the same through kombu's retries.
+- A *reserved* message is prefetched by a worker, and is checked before it starts (`starts`).
+- A *diversion* puts the tasks that are sent into a transaction instead. One into the SQL outbox is
+  *offline*: it must work without a node (`diversion`).
 """
 
 from __future__ import annotations
@@ -14,7 +24,7 @@ from kombu.transport import TRANSPORT_ALIASES
 
 TRANSPORT_ALIASES["chronos"] = "chronosdb.contrib.celery.transport:Transport"
 
-#: The entry point's value: a serializer that has no encoder and no decoder.
+#: The object that the entry point names: a dummy serializer with no encoder and no decoder.
 NO_SERIALIZER: Final = (None, None, "application/x-chronosdb-none", "binary")
 
 

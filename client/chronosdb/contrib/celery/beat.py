@@ -1,8 +1,9 @@
 """A scheduler for `celery beat` that any number of processes can run at once, without a leader.
 
-One process claims an occurrence, calls `apply_entry`, and commits the task together with the entry's
-last run. If it dies first, another takes over. The transaction's id names the entry and the time, so
-the cluster commits only one even if both live.
+An *occurrence* is one time at which an entry is due. One process claims it, calls `apply_entry`,
+and commits the task together with the entry's last run time. If that process dies first, another
+takes over. The transaction's id is derived from the entry and the time, so the cluster commits only
+one of them even if both processes are alive.
 """
 
 from __future__ import annotations
@@ -42,12 +43,13 @@ _INCOMPUTABLE: Final = (AttributeError, NotImplementedError, ValueError)
 
 
 class _Run(NamedTuple):
-    """An occurrence whose `apply_async` has returned."""
+    """An occurrence whose `apply_async` has returned, with the tasks still to be committed."""
 
     name: str
-    #: The entry's last run, once this is committed.
+    #: The time to record as the entry's last run.
     last_ms: int
-    #: The same on the clock of a schedule that is asked, in ISO 8601.
+    #: That time on the schedule's own clock, in ISO 8601. Only for a schedule with its own
+    #: `is_due`.
     own_time: str | None
     #: The topic and the other arguments of each publish.
     events: list[tuple[str, dict[str, Any]]]
@@ -55,7 +57,7 @@ class _Run(NamedTuple):
 
 @dataclass(slots=True)
 class _Progress:
-    """What this process knows of an entry."""
+    """This process's view of one entry: its key in the `BeatStore`, and its last run."""
 
     id: EntryId
     key: str
@@ -64,7 +66,8 @@ class _Progress:
     own_time: str | None = None
     #: When a schedule with its own `is_due` wants to be asked again.
     ask_ms: int = 0
-    #: Kept through an outage, because a second `apply_async` could find the first one's lock.
+    #: A run whose commit has failed. It is kept through an outage, because a second `apply_async`
+    #: could be blocked by a lock that the first one took.
     uncommitted: _Run | None = None
 
 
@@ -79,7 +82,7 @@ class Scheduler(beat.Scheduler):
         self._roster: Roster | None = None
         #: When the cluster was last out of reach.
         self._outage_ms = 0
-        #: The error of the last `apply_async`, which `apply_entry` only logs.
+        #: The error of the last `apply_async`. We keep it because `apply_entry` only logs it.
         self._failure: Exception | None = None
         super().__init__(*arguments, **options)
 
@@ -151,7 +154,10 @@ class Scheduler(beat.Scheduler):
         return min([wake_ms, *(self._advance(one, self._progress[one.name]) for one in entries)])
 
     def _declare(self, entries: list[Any]) -> int:
-        """Find out where new entries stand, and renew the roster. Return when that is due again."""
+        """Load the last run of each new entry, and renew this process's roster if that is due.
+
+        Return the time of the next renewal.
+        """
         now_ms = self._now_ms()
         zone = str(self.app.timezone)
         if new := [entry for entry in entries if entry.name not in self._progress]:
@@ -181,7 +187,11 @@ class Scheduler(beat.Scheduler):
         return self._advance_by_estimate(entry, progress, now_ms)
 
     def _must_ask(self, entry: Any) -> bool:
-        """Tell whether an entry's schedule, its class or this scheduler has a rule of its own."""
+        """Tell whether an entry's times can be found only by calling `is_due`.
+
+        That is so if its schedule has its own rule, or if a subclass of the entry or of this
+        scheduler overrides `is_due`.
+        """
         return (
             has_own_rule(entry.schedule)
             or type(entry).is_due is not beat.ScheduleEntry.is_due
@@ -189,7 +199,7 @@ class Scheduler(beat.Scheduler):
         )
 
     def _advance_by_estimate(self, entry: Any, progress: _Progress, now_ms: int) -> int:
-        """Advance a schedule whose times all processes can compute ahead."""
+        """Do what `_advance` does for a schedule whose times every process can compute ahead."""
         if (due_ms := upcoming(entry.schedule, progress.last_ms, now_ms)) > now_ms:
             return due_ms
         if self._catch_up(progress):
@@ -201,14 +211,15 @@ class Scheduler(beat.Scheduler):
             return now_ms
         if self._claim(f"{progress.key}/{due_ms}", due_ms) is None:
             return now_ms + _RETRY_MS
-        # A run that is made up counts from now, also for a schedule that is edited later.
+        # A run that is very late is recorded with the present time. If the schedule is edited
+        # later, its next run counts from there too.
         self._send(
             entry, progress, due_ms, last_ms=due_ms if now_ms - due_ms <= LATE_MS else now_ms
         )
         return now_ms
 
     def _advance_by_asking(self, entry: Any, progress: _Progress, now_ms: int) -> int:
-        """Advance a schedule with its own `is_due`, whose times are not known ahead."""
+        """Do what `_advance` does for a schedule with its own `is_due`, which must be polled."""
         if now_ms < progress.ask_ms:
             return progress.ask_ms
         self._catch_up(progress)
@@ -224,7 +235,9 @@ class Scheduler(beat.Scheduler):
         now_ms = self._now_ms()
         if is_due:
             due_ms = now_ms = max(now_ms, progress.last_ms + 1)
-            with suppress(Exception):  # An older process may give the occurrence this time.
+            # Prefer the computed time, because a process of an older version may use it for this
+            # occurrence.
+            with suppress(Exception):
                 due_ms = min(now_ms, upcoming(entry.schedule, progress.last_ms, now_ms))
             claimed_ms = self._claim(f"{progress.key}/after {progress.last_ms}", due_ms)
             if claimed_ms is None:
@@ -236,11 +249,15 @@ class Scheduler(beat.Scheduler):
         return progress.ask_ms
 
     def _is_due_after(self, entry: Any, last: dt.datetime) -> Any:
+        """Call Celery's `is_due` for an entry, as if it had last run at `last`."""
         entry.last_run_at = last
         return self.is_due(entry)
 
     def _catch_up(self, progress: _Progress) -> bool:
-        """Learn of the runs that other processes have sent, and return whether there were any."""
+        """Update `progress` from the stored last run, and return whether that run is newer.
+
+        It is if another process has sent the entry since this one last looked.
+        """
         last_ms, own_time = self._store.last_run(progress.key)
         if last_ms is None or last_ms < progress.last_ms:
             return False
@@ -262,8 +279,13 @@ class Scheduler(beat.Scheduler):
         last_ms: int,
         own_time: str | None = None,
     ) -> None:
+        """Let Celery send one occurrence, collect its tasks, and commit them with the last run.
+
+        An outage is raised, so that the occurrence is tried again. Any other error skips it.
+        """
         run = _Run(f"{self._store.topic}/{progress.key}/{due_ms}", last_ms, own_time, [])
-        # A process that takes over names the task alike.
+        # Derive the task's id from the occurrence, so that a process that takes over uses the same
+        # id.
         sent = self.Entry(**dict(entry, options={"task_id": uuid_of(run.name), **entry.options}))
         collect = Diversion(
             lambda topic, **event: run.events.append((topic, event)), is_offline=False
@@ -283,6 +305,10 @@ class Scheduler(beat.Scheduler):
             progress.own_time = own_time
 
     def _commit(self, entry: Any, progress: _Progress, run: _Run) -> None:
+        """Commit a run and record it in `progress`.
+
+        Raise a retryable error, and skip on any other.
+        """
         try:
             if not or_create(partial(self._transact, progress, run), self._recreate_topics):
                 log.info("beat: another process has already sent this run of %s", entry.name)
@@ -295,7 +321,10 @@ class Scheduler(beat.Scheduler):
         progress.uncommitted = None
 
     def _transact(self, progress: _Progress, run: _Run) -> bool:
-        """Commit a run, and return False if another process has."""
+        """Commit a run's tasks and its time.
+
+        Return False if another process has already done so.
+        """
         with self._broker.db.transaction(id=f"beat-{digest(run.name)}") as tx:
             for topic, event in run.events:
                 tx.publish(topic, **event)

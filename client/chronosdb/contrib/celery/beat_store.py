@@ -1,11 +1,13 @@
-"""What beat processes share, as events in one topic.
+"""The state that beat processes share, stored as events in one topic.
 
 - A *marker* holds an entry's last run, and in a header, what the schedule's own clock showed then.
-- An *owner* says which entry uses its bare name as its key, as all did in 0.4.0.
+  Its id is the entry's *key*.
+- An *owner* says which entry uses its bare name as its key, as all entries did in 0.4.0.
 - A *roster* lists the entries of one release of an application, and when a process last ran it.
 - A *claim* gives one process the right to call `apply_async` for an occurrence.
 
-All but claims stay pending, and are forgotten 400 days after their last change.
+All of these except claims are stored as pending events that are due 400 days after their last
+change. They are forgotten then.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from chronosdb.contrib.task_identity import digest, event_id
 
 #: The longest time between two renewals of a roster.
 RENEWAL_MS: Final = 300_000
-#: A release has ended once another has run for this much longer.
+#: A release counts as ended once another release's roster is newer than its own by this much.
 _ENDED_MS: Final = 2 * RENEWAL_MS
 #: The time after which another process takes over a claimed occurrence.
 CLAIM_MS: Final = 15_000
@@ -40,7 +42,7 @@ _SETTINGS: Final = {
 
 
 class EntryId(NamedTuple):
-    """What an entry is. Its times, arguments and options can change without making it another."""
+    """The identity of an entry. A change to its times, arguments or options keeps the identity."""
 
     name: str
     task: str
@@ -53,16 +55,19 @@ class EntryId(NamedTuple):
 
 
 class Roster(NamedTuple):
-    """One release's entries."""
+    """The entries of one release of an application, its time zone, and when it was last running."""
 
     zone: str
-    #: By name.
+    #: Each entry's key, by the entry's name.
     keys: Mapping[str, str]
     seen_ms: int
 
 
 class BeatStore:
-    """One process's access to the topic. `application` tells apart those that share a broker."""
+    """One process's access to the shared state.
+
+    `application` separates the rosters of applications that use the same broker.
+    """
 
     def __init__(self, db: SyncClient, topic: str, application: str) -> None:
         self.topic = topic
@@ -75,18 +80,25 @@ class BeatStore:
         ensure_topic(self._db, self.topic, _SETTINGS)
 
     def key_of(self, entry: EntryId, now_ms: int) -> str:
-        """Return an entry's key. The first of a name keeps 0.4.0's, so both versions can run at once."""
+        """Return the key under which an entry's last run is stored.
+
+        The first entry with a given name uses that name, as 0.4.0 does, so both versions can run at
+        once. Another entry of the same name adds its fingerprint.
+        """
         own = f"{entry.name}/{entry.fingerprint}"
         if self.last_ms(own) is not None:
             return own
         return entry.name if self._first(_owner(entry, now_ms)) == entry.fingerprint else own
 
     def last_ms(self, key: str) -> int | None:
-        """Return the time in an entry's marker."""
+        """Return an entry's last run in epoch ms, or None if none is stored."""
         return self.last_run(key)[0]
 
     def last_run(self, key: str) -> tuple[int | None, str | None]:
-        """Return the time in an entry's marker, and that on its schedule's clock if it has one."""
+        """Return an entry's last run in epoch ms, and the same on its schedule's own clock.
+
+        Either is None if it is not stored.
+        """
         marker = self._db.get(self.topic, event_id(key))
         if marker is None:
             return None, None
@@ -96,15 +108,18 @@ class BeatStore:
     def resume(self, name: str, key: str, zone: str, rosters: list[Roster], now_ms: int) -> int:
         """Return the time from which a starting process continues an entry, and store it.
 
-        That is the last run under this name, unless the application has since run without the entry
-        or in another zone. Celery's own scheduler forgets it then, too.
+        That is the last run under this name. But if the application has since run without the
+        entry, or in another time zone, the entry starts from now. Celery's own scheduler does the
+        same.
         """
         stored_ms = self.last_ms(key)
         keys = {one.keys[name] for one in rosters if one.zone == zone and name in one.keys}
-        if key in keys:  # Otherwise its task has changed, and it continues from the earlier one.
+        # If the key is in no roster, the entry's task has changed, and it continues from the
+        # earlier entry of its name.
+        if key in keys:
             keys = {key}
         known = [last_ms for last_ms in map(self.last_ms, keys) if last_ms is not None]
-        # Only 0.4.0 runs an entry without renewing a roster.
+        # A run that is much newer than all rosters was sent by 0.4.0, which keeps no roster.
         if stored_ms is not None and all(one.seen_ms + _ENDED_MS < stored_ms for one in rosters):
             known.append(stored_ms)
         from_ms = max(known, default=now_ms)
@@ -124,7 +139,7 @@ class BeatStore:
             tx.publish(self.topic, replace=True, **_owner(entry, last_ms))
 
     def rosters(self) -> list[Roster]:
-        """Return the releases that ran when the application last did, and delete the others."""
+        """Return the rosters of the application's latest releases, and delete older ones."""
         events = self._db.pending(self.topic, key=self._application)
         found = {event.message_id: Roster(*event.json()) for event in events}
         latest_ms = max((one.seen_ms for one in found.values()), default=0)
@@ -140,9 +155,13 @@ class BeatStore:
         self._db.publish(self.topic, key=self._application, replace=True, **event)
 
     def claim(self, turn: str, due_ms: int, now_ms: int, *, outage_ms: int) -> int | None:
-        """Claim a turn. Return the due time that its first claim gave it, or None if another has it.
+        """Claim the right to send the occurrence `turn`. Return None if another process holds it.
 
-        A claim's time does not run before `outage_ms`, when its process could not send either.
+        Otherwise return the occurrence's due time, as the first claim has stated it.
+
+        Another process's claim can be taken over after `CLAIM_MS`. That time counts from
+        `outage_ms` at the earliest, because the other process could not send during an outage
+        either.
         """
         for attempt in count():
             name = f"claim/{digest(turn)}/{attempt}"
@@ -155,7 +174,10 @@ class BeatStore:
         return None
 
     def _first(self, event: dict[str, Any]) -> Any:
-        """Publish an event unless its id is taken, and return the value that has the id."""
+        """Publish an event unless its id is taken, and return the JSON stored under that id.
+
+        So all processes get the value of the one that came first.
+        """
         while True:
             with suppress(Conflict):
                 self._db.publish(self.topic, **event)
@@ -173,4 +195,5 @@ def _owner(entry: EntryId, now_ms: int) -> dict[str, Any]:
 
 
 def _kept(message_id: str, value: object, from_ms: int) -> dict[str, Any]:
+    """Return the arguments of a publish that stores `value` for 400 days from `from_ms`."""
     return {"message_id": message_id, "json": value, "at": from_ms + _REMEMBERED_MS}

@@ -20,9 +20,10 @@ from chronosdb.contrib.celery.runtime import now_s
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 from chronosdb.contrib.task_identity import digest
 
-#: 9999-01-01.
+#: A due time that never comes: 9999-01-01.
 _NEVER_MS: Final = 253_370_764_800_000
-#: How long transient messages may miss a new binding, if their exchange has listeners.
+#: How long the bindings of an exchange with temporary queues are cached. Transient messages may
+#: miss a new binding for this long.
 _CACHE_S: Final = 2.0
 
 
@@ -51,7 +52,7 @@ class Bindings:
     def __init__(self, db: SyncClient, topic: str) -> None:
         self._db = db
         self._topic = topic
-        #: The bindings of exchanges that have listeners, and when they were read.
+        #: The bindings of each exchange that has temporary queues, and when they were read.
         self._cache: dict[str, tuple[list[Binding], float]] = {}
 
     def add(self, binding: Binding) -> None:

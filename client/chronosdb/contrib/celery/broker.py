@@ -35,13 +35,15 @@ _UNSUPPORTED: Final = (
     "x-dead-letter-exchange",
     "x-single-active-consumer",
 )
-#: How long after a request has used up its timeout, connecting fails at once.
+#: After a request has used up its timeout, attempts to connect fail at once for this long.
 _DOWN_S: Final = 2.0
-#: A failure within this time, such as a refused first connection, has used no timeout.
+#: A failure that comes this quickly, such as a refused first connection, has not used up a timeout.
 _QUICK_S: Final = 0.5
-#: How long each attempt to send a task's continuation waits for a node. Celery drops one that it cannot send.
+#: How long each attempt to send a task's continuation waits for a node. It is long, because Celery
+#: drops a continuation that it cannot send.
 _CONTINUATION_S: Final = 150.0
-#: How long a task for the outbox may ask for its exchange's bindings, and the pause if that fails.
+#: How long a task for the outbox waits for a node to list its exchange's bindings. After a failure,
+#: no node is asked for `_UNASKED_S`.
 _ASK_S: Final = 0.25
 _UNASKED_S: Final = 10.0
 
@@ -54,7 +56,10 @@ class Exchange(NamedTuple):
 
 
 class Broker:
-    """A cluster, seen from one process. It connects on first use, and stays open until exit."""
+    """One process's access to a cluster: its client, its queues, and the routing of messages.
+
+    It connects on first use, and stays open until exit.
+    """
 
     def __init__(self, settings: Settings, steps: tuple[int, ...]) -> None:
         self._prefix = settings.prefix
@@ -77,7 +82,7 @@ class Broker:
         self.revocations = Revocations(self.db, names.revoked)
         self.watch = Watch(self.db, names.bindings, self._refresh)
         self._replaces_any = settings.replace_other_tasks
-        #: Set in a Celery worker.
+        #: Sends events and control replies from a thread. Set only in a Celery worker.
         self.notices: Notices | None = None
         #: The last error that outlasted the client's retries, and when it was raised.
         self._outage: tuple[str, float] | None = None
@@ -85,10 +90,11 @@ class Broker:
         self._unasked_until_s = -math.inf
 
     def check(self, *, is_patient: bool) -> None:
-        """Raise unless a node answers.
+        """Check that a node answers, as kombu's attempt to connect. Raise ChronosError otherwise.
 
         kombu follows a failed request with several attempts to connect. The client has retried
-        already, so they take another timeout each only if the application `is_patient`.
+        already, so these fail at once instead of taking another timeout each. The exceptions are a
+        caller that `is_patient`, and a task's continuation, which waits much longer.
         """
         is_continuing = may_be_continuation()
         if (
@@ -112,7 +118,7 @@ class Broker:
                 return
 
     def note_failure(self, error: ChronosError, started_s: float) -> None:
-        """Record the error of a request for `check`, unless it came at once."""
+        """Remember that a request has failed after retries, so that `check` can fail at once."""
         if error.retryable and now_s() >= started_s + _QUICK_S:
             self._outage = error.message, now_s()
 
@@ -126,7 +132,10 @@ class Broker:
         self.queues.declare(queue, int(arguments.get("x-max-priority") or 0))
 
     def keep(self, mailbox: Mailbox) -> bool:
-        """Make a temporary queue that is used for tasks a stored one. Leave that of a `Broadcast`."""
+        """Turn a temporary queue into a stored one, because it is being used for tasks.
+
+        Return False, and do nothing, if it has only fanout bindings, as a `Broadcast` queue does.
+        """
         if mailbox.bindings and all(one.kind == "fanout" for one in mailbox.bindings):
             return False
         self.declare(mailbox.name, mailbox.arguments)
@@ -146,7 +155,8 @@ class Broker:
         """Route a message and store it.
 
         Raises:
-            ChannelError: no queue is bound for it, and it is more than a notice to any listeners.
+            ChannelError: no queue is bound for it. That is no error for a transient message that is
+                neither a task nor `mandatory`, such as an event for monitors.
         """
         exchange = envelope.exchange
         routing_key = envelope.routing_key
@@ -179,6 +189,7 @@ class Broker:
 
     @cached_property
     def _impatient(self) -> SyncClient:
+        """A second client with a short timeout, so that the outbox never waits long for a node."""
         return self._connect(timeout=_ASK_S)
 
     def close(self) -> None:
@@ -188,12 +199,16 @@ class Broker:
             self._impatient.close()
 
     def _route(self, envelope: Envelope, send_id: str, *, optional: bool) -> None:
+        """Store a message in each queue that the stored bindings of its exchange select."""
         self._store_bindings()
         bindings = self.bindings.of(envelope.exchange, cached=optional)
         self._put_all(targets(bindings, envelope.routing_key), envelope, send_id, optional=optional)
 
     def _route_offline(self, envelope: Envelope, send_id: str, diversion: Diversion) -> None:
-        """Route a task for the outbox if a node answers at once, or else leave that to the relay."""
+        """Route a task for the outbox, or leave that to the relay if no node answers at once.
+
+        In that case the row carries a `Route` with the bindings and queues that this process knows.
+        """
         exchange = envelope.exchange
         routing_key = envelope.routing_key
         own = [binding for binding in list(self.unstored) if binding.exchange == exchange]
@@ -229,7 +244,10 @@ class Broker:
             self._put(queue, envelope, send_id)
 
     def _put(self, queue: str, envelope: Envelope, send_id: str) -> None:
-        """Store a message in a queue, or without one, in the temporary queues of its exchange."""
+        """Store a message in one queue, or pass it to the current diversion if it is a task.
+
+        The queue "" stands for the temporary queues of the message's exchange.
+        """
         diversion = current_diversion()
         if diversion is not None and envelope.task_id is not None:
             topic = (
@@ -257,6 +275,7 @@ class Broker:
         self.revocations.load()
 
     def _topics_of_tasks(self) -> list[str]:
+        """Return every topic that may hold a task: those of stored queues and of broadcasts."""
         bindings = self.bindings.of(None)
         broadcasts = {one.exchange for one in bindings if not one.queue}
         return [
@@ -265,6 +284,7 @@ class Broker:
         ]
 
     def _publish_to(self, queue: str, envelope: Envelope, send_id: str) -> None:
+        """Store a message that has no exchange in the queue that its routing key names."""
         if not queue:
             raise ChannelError("the message has no exchange and no routing key, so it was not sent")
         mailbox = self.mailboxes.get(queue)
@@ -281,12 +301,16 @@ class Broker:
         self._put("" if is_reply else queue, envelope, send_id)
 
 
-#: By process id too, because a forked child has none of its parent's threads.
+#: The brokers of this process. The key includes the process id, because a forked child has none of
+#: its parent's threads and needs a broker of its own.
 _brokers: Final[dict[tuple[int, Settings, tuple[int, ...]], Broker]] = {}
 
 
 def shared_broker(settings: Settings, steps: tuple[int, ...]) -> Broker:
-    """Return this process's broker for the given settings and steps of priorities."""
+    """Return this process's broker for the given settings and steps of priorities.
+
+    A new one in a forked child takes over the parent's declarations, which kombu does not repeat.
+    """
     key = os.getpid(), settings, steps
     if key not in _brokers:
         broker = Broker(settings, steps)

@@ -38,7 +38,8 @@ EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
 _SEND_ID: Final = "chronosdb_send_id"
 #: How long `basic_get` waits for a message that it has seen in the queue.
 _GET_S: Final = 2.0
-#: A forked process keeps these, because collecting them would end its parent's subscriptions.
+#: A forked child keeps its parent's `Leases` here. If they were garbage collected, that would end
+#: the parent's subscriptions.
 _parents_leases: Final[list[Leases]] = []
 
 
@@ -51,7 +52,7 @@ class Declared(NamedTuple):
 
 
 def _noting_outages(method: Method) -> Method:
-    """Have a request's failure shorten kombu's attempts to reconnect; see `Broker.check`."""
+    """Decorate a method to report its failures to the broker; see `Broker.check`."""
 
     @wraps(method)
     def noting(self: Channel, *arguments: Any, **options: Any) -> Any:
@@ -75,9 +76,11 @@ class Channel(StdChannel):
         self._wake = connection.wake
         self._shared_broker: Callable[[], Broker] = connection.broker
         self._tags = count(1)
-        #: The temporary queue names declared here. One that has expired is not a stored queue.
+        #: The names of the temporary queues declared here, so that an expired one is not mistaken
+        #: for a stored queue.
         self._temporary: set[str] = set()
-        #: The consumers of a parent process, until this one asks for messages.
+        #: The consumers inherited from a parent process. They start again when this one asks for
+        #: messages.
         self._inherited: dict[str, Consumer] = {}
         strategy = connection.client.transport_options.get("queue_order_strategy")
         self._queues_in_order = strategy == "priority"
@@ -90,9 +93,10 @@ class Channel(StdChannel):
         self._leases = Leases(self._broker.db, self._wake)
         self._early_acks: EarlyAcks | None = None
         self._consumers: dict[str, Consumer] = {}
-        #: By delivery tag: a stored message, or the function that requeues a temporary one.
+        #: The messages not yet acked, by delivery tag: the lease of one from a stored queue, or the
+        #: function that requeues one from a temporary queue.
         self._unacked: dict[str, Lease | Callable[[], None]] = {}
-        #: The broker's bands when the consumers last subscribed.
+        #: The topics of the bands that existed when the consumers last subscribed.
         self._bands = self._broker.queues.bands
 
     @property
@@ -186,10 +190,13 @@ class Channel(StdChannel):
         return Declared(queue, broker.queues.size(queue, exact=passive))
 
     def _is_stored(self, queue: str) -> bool:
+        """Tell whether a queue that looks temporary must be treated as a stored one."""
         queues = self.broker.queues
         if queues.is_declared(queue) or queue.endswith(".pidbox"):
             return queues.is_declared(queue)
-        if is_offline():  # A queue that is declared for a task would become a stored one anyway.
+        # No node can be asked. But a queue that is declared for a task would become a stored one
+        # anyway.
+        if is_offline():
             return is_sending_task() and not is_reply_queue(queue)
         return queues.exists(queue)
 
@@ -338,7 +345,11 @@ class Channel(StdChannel):
                 self._leases.subscribe(topic, tag, (rank(band), consumer.place), reserves=reserves)
 
     def _catch_up(self) -> None:
-        """Resume a parent's consumers, subscribe to new bands, and start the tasks that are acked."""
+        """Do the work that has accumulated since the last delivery.
+
+        Restart the consumers inherited from a parent process, subscribe to new bands, and start the
+        tasks whose early acks have been confirmed.
+        """
         broker = self.broker
         while self._inherited:
             tag, (queue, callback, no_ack, mailbox, _) = self._inherited.popitem()
@@ -404,7 +415,10 @@ class Channel(StdChannel):
         return message
 
     def start(self, delivery_tag: str, *, ack: bool) -> bool:
-        """Return whether the task of a reserved message may start; see `starts`. Safe in any thread."""
+        """Return whether the task of a reserved message may start; see the module `starts`.
+
+        With `ack`, the message is acked first. This is safe in any thread.
+        """
         lease = self._unacked.get(delivery_tag)
         may_start = isinstance(lease, Lease) and self._leases.start(lease, ack=ack)
         if ack or not may_start:
@@ -414,7 +428,11 @@ class Channel(StdChannel):
     def start_acked(
         self, delivery_tag: str, then: Callable[[bool], None], began: Callable[[], bool]
     ) -> None:
-        """Do what `start` does with `ack`, but have the event loop call `then` with the result."""
+        """Ack a reserved message without waiting, and call `then` with whether it may start.
+
+        `then` is called on the worker's event loop. `began` tells whether the pool has been given
+        the task; see `EarlyAcks.close`.
+        """
         if isinstance(lease := self._unacked.pop(delivery_tag, None), Lease):
             if self._early_acks is None:
                 self._early_acks = EarlyAcks(self.broker.db, self._leases, self._wake)
@@ -450,6 +468,7 @@ class Channel(StdChannel):
             self.basic_reject(tag, requeue=True)
 
     def _settle(self, tag: str) -> Lease | Callable[[], None] | None:
+        """Remove a message from the unacked ones, and return its lease or requeue function."""
         if self.connection is None:
             raise ConnectionLost("the channel is closed, so the message is delivered again")
         if self._early_acks is not None:
@@ -465,6 +484,10 @@ class Channel(StdChannel):
         return self._message(Envelope.decode(payload), tag, redelivered=False)
 
     def _from_lease(self, lease: Lease, *, no_ack: bool) -> Message | None:
+        """Turn a leased event into a kombu message.
+
+        Dead-letter it and return None if it is not one.
+        """
         try:
             envelope = Envelope.decode(lease.event.payload)
         except ValueError as error:

@@ -17,5 +17,6 @@ class Consumer(NamedTuple):
     callback: Callable[[Message], object]
     no_ack: bool
     mailbox: Mailbox | None
-    #: Its rank among the channel's queues, within one band of priorities.
+    #: The queue's rank among those of the channel, within one band of priorities. The lowest is
+    #: first.
     place: int

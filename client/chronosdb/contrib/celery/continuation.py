@@ -1,7 +1,8 @@
-"""Recognizes the messages with which Celery continues a task: retry, replacement, chain and callback.
+"""Recognizes a task's *continuations*: its retry, replacement, next chain step and callbacks.
 
-We compare each message's fields with the request that the worker is running. We do that in the signal
-`before_task_publish`, because we need the answer while kombu connects, before it shows us the message.
+We compare each message's fields with the request that the worker is running. We do that in the
+signal `before_task_publish`, because we need the answer while kombu connects, before it shows us
+the message.
 
 A retry or a replacement has the running task's id, or leads to a task that has it. A callback has
 nothing to tell it from a task that the body sends, so `name_continuations` gives it an id beforehand.
@@ -28,7 +29,7 @@ class _Send(NamedTuple):
     #: The running request, if a worker's task is sending.
     request: Any = None
     is_continuation: bool = False
-    #: Whether it is one, or has the name of a callback that has no id.
+    #: Whether it is a continuation, or at least has the name of a callback that has no id.
     may_be_continuation: bool = False
 
 
@@ -58,7 +59,7 @@ def is_continuation() -> bool:
 
 
 def may_be_continuation() -> bool:
-    """Like `is_continuation`, but also true in doubt, and so without `name_continuations`."""
+    """Like `is_continuation`, but also true in doubt, as without `name_continuations`."""
     return _send().may_be_continuation
 
 
@@ -71,13 +72,16 @@ def name_continuations() -> None:
 
 
 def _send() -> _Send:
+    """Return the send that is in progress for the running task, or else an empty `_Send`."""
     send = _current.get()
-    # A send that has raised has had no `after_task_publish`.
+    # A send that raised got no `after_task_publish`, so the stored one may be left from an earlier
+    # task.
     is_current = send is not None and send.request and send.request is _running_request()
     return send if send is not None and is_current else _Send()
 
 
 def _running_request() -> Any:
+    """Return the request of the task that a worker is running here; None if eager or absent."""
     celery = sys.modules.get("celery")
     task = celery.current_app.current_worker_task if celery and celery.current_task else None
     return None if task is None or task.request.is_eager else task.request
@@ -93,6 +97,7 @@ def _after_send(**_: object) -> None:
 
 
 def _before_send(sender: str, body: Any, headers: Mapping[str, Any], **_: object) -> None:
+    """Decide whether the task about to be sent is a continuation, and store the answer."""
     if (request := _running_request()) is None:
         _current.set(_Send())
         return
@@ -134,17 +139,18 @@ def _successors(request: Any) -> Iterator[Any]:
 
 
 def _links(fields: Mapping[str, Any] | None) -> list[Any]:
-    """Return what follows a task, given its message's fields or its signature's options."""
+    """Return the signatures that follow a task, given its message's fields or its options."""
     return [(fields or {}).get(name) for name in ("chain", "chord", "callbacks", "link")]
 
 
 def _ids(canvas: Any) -> set[str]:
+    """Return the task ids in a canvas, including those of linked tasks."""
     found = (task.get("options", {}).get("task_id") for task in _tasks(canvas, linked=True))
     return set(filter(None, found))
 
 
 def _tasks(canvas: Any, *, linked: bool) -> Iterator[Any]:
-    """Yield the signatures of the single tasks in a canvas, and with `linked`, of all that follow."""
+    """Yield the signatures of the single tasks in a canvas, with `linked` also their successors."""
     waiting = [canvas]
     while waiting:
         part = waiting.pop()

@@ -15,12 +15,12 @@ from chronosdb.contrib.celery.continuation import is_continuation
 class Diversion:
     """Where tasks go instead of the cluster."""
 
-    #: Takes a queue's topic, and the other arguments of `publish`.
+    #: Called instead of `SyncClient.publish`, with a queue's topic and the other arguments.
     publish: Callable[..., object]
-    #: Whether it creates missing topics later, so that a task for a named queue needs no node now.
-    #: `publish` then also takes the queue's `layout`.
+    #: Whether missing topics are created later, so that sending a task to a named queue needs no
+    #: node now. `publish` is then also given the queue's `layout`.
     is_offline: bool
-    #: If so, this takes the same arguments for a task that still has to be routed.
+    #: For an offline diversion: called like `publish` for a task that the relay must still route.
     publish_unrouted: Callable[..., object] | None = None
 
 
@@ -38,9 +38,10 @@ def diverted(diversion: Diversion) -> Iterator[None]:
 
 
 def current_diversion() -> Diversion | None:
-    """Return where this thread's next task goes. A running task's continuation is never diverted.
+    """Return the diversion of the task that this thread is sending, or None.
 
-    A retry, for one, is sent and then raised, which rolls back the transaction around it.
+    The continuation of a running task is never diverted. A retry, for example, is sent and then
+    raised as an exception, which would roll back the transaction that holds it.
     """
     diversion = _current.get()
     return None if diversion is None or is_continuation() else diversion

@@ -1,4 +1,8 @@
-"""Acks before a task's start, for an event loop that must not wait for them."""
+"""Acks tasks before they start, in threads, so that the worker's event loop does not wait.
+
+Celery acks a task without `acks_late` before it runs. We also wait for the node to confirm that
+ack, so that the task never starts twice; see `starts`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from chronosdb.contrib.celery.storing import store
 
 log: Final = logging.getLogger("chronosdb.celery")
 
-#: The acks in flight. Those of one topic share requests.
+#: The most acks in flight at once. Those of one topic share requests.
 _THREADS: Final = 32
 
 
@@ -42,7 +46,7 @@ class EarlyAcks:
     def add(
         self, tag: str, lease: Lease, then: Callable[[bool], None], began: Callable[[], bool]
     ) -> None:
-        """Ack a message, and have `report` call `then` with whether it may start."""
+        """Ack a message in a thread. `report` later calls `then` with whether it may start."""
 
         def on_done(_: object) -> None:
             self._answered.append((tag, then))
@@ -53,7 +57,7 @@ class EarlyAcks:
         acked.add_done_callback(on_done)
 
     def report(self) -> None:
-        """Pass on the outcomes that have arrived."""
+        """Call the `then` callback of each ack that has been answered. Runs on the event loop."""
         while self._answered:
             tag, then = self._answered.popleft()
             if (start := self._starts.get(tag)) is not None:
@@ -62,7 +66,7 @@ class EarlyAcks:
                 then(may_start)
 
     def forget(self, tag: str) -> None:
-        """Record that Celery has settled a message, which it does at the start."""
+        """Stop tracking a message that Celery has settled, which it does when the task starts."""
         self._starts.pop(tag, None)
 
     def close(self) -> None:

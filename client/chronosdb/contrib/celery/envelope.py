@@ -14,7 +14,7 @@ from chronosdb.contrib.task_identity import is_schedule
 
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
-#: 2001. An earlier time is simply due, and the client would take it for seconds.
+#: A time in 2001. An earlier ETA is simply due now, and the client would mistake it for seconds.
 _PLAUSIBLE_MS: Final = 10**12
 _TRANSIENT: Final = 1
 _KEY_HEADER: Final = "chronos_key"
@@ -31,7 +31,8 @@ class Envelope:
     properties: dict[str, Any]
     exchange: str = ""
     routing_key: str = ""
-    #: Whether the task was revoked while it waited. A worker only records that.
+    #: Whether the task was revoked while it waited. A worker then records it as revoked, and does
+    #: not run it.
     revoked: bool = False
 
     def encode(self) -> str:
@@ -77,9 +78,10 @@ class Envelope:
 
     @property
     def headers_for_worker(self) -> dict[str, Any]:
-        """The headers, with the key in the place from which Celery copies it to a retry.
+        """The headers, with the key copied to where Celery finds it for a retry.
 
-        Tracers nest their headers under "headers". Celery then shows the task only those.
+        Tracers nest their own headers under "headers". If that entry exists, Celery gives the task
+        only the nested headers, so the key must be among them.
         """
         nested = self.headers.get("headers")
         if not isinstance(nested, dict) or _KEY_HEADER not in self.headers:
@@ -108,7 +110,10 @@ class Envelope:
 
     @property
     def due_ms(self) -> int | None:
-        """The task's ETA, rounded up. None if it has none, or one that the worker must judge."""
+        """The task's ETA in epoch ms, rounded up.
+
+        None if it has no ETA, or an invalid or implausible one, which is left to the worker.
+        """
         if self.task_id is None or not isinstance(text := self.headers.get("eta"), str):
             return None
         return _due_ms(text)

@@ -1,7 +1,7 @@
 """Outbox rows for tasks that go to an exchange, while no node can say which queues are bound to it.
 
-The relay routes such a row. It has the bindings that only its sender knows yet, and the sender's
-topic for each queue that it has declared.
+The relay routes such a row later. The row's `Route` adds what only the sender knows: its bindings
+that are not stored yet, and how it would choose and create the topic of each queue.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ _HEADER: Final = "chronosdb.outbox.route"
 
 
 class Route(NamedTuple):
-    """What a sender knows about the way of a task."""
+    """The sender's knowledge of how to route a task, which it passes to the relay."""
 
     prefix: str
     exchange: str
     routing_key: str
     #: The queues that the sender's own bindings lead to.
     queues: list[str]
-    #: The band and the layout of the queues that the sender knows, and under "", of all others.
+    #: By queue: the task's band, and the queue's layout. The entry "" applies to all other queues.
     places: dict[str, tuple[int, Layout]]
 
     def header(self) -> dict[str, bytes]:
-        """Return the header that carries it in a row."""
+        """Return the event header that carries this route in an outbox row."""
         return {_HEADER: msgspec.msgpack.encode(self)}
 
 
@@ -57,7 +57,9 @@ def unbound(exchange: str, routing_key: str) -> str:
 def routed(
     db: SyncClient, event: Event, known: dict[tuple[str, str], list[Binding]]
 ) -> Mapping[str, Event]:
-    """Return the copies of a row's event by topic. `known` caches bindings for one batch.
+    """Route an outbox row, and return a copy of its event for each topic that gets it.
+
+    `known` caches the bindings during one batch.
 
     Raises:
         InvalidArgument: the row is malformed, or no queue is bound for it.

@@ -23,10 +23,11 @@ _MAX_STALL: Final = "10m"
 #: The prefetch count that stands for "unlimited".
 _UNLIMITED: Final = 65_535
 _FETCH_MAX: Final = 256
-#: How many acks are remembered. A failover can deliver an event again before its ack arrives.
+#: How many acked messages are remembered, so as not to run one twice. A failover can deliver an
+#: event again before its ack arrives.
 _ACKS_KEPT: Final = 10_000
 
-#: A topic, a partition, the start of the group, and a position.
+#: Identifies an event across its deliveries: its topic, partition, generation and position.
 Identity: TypeAlias = tuple[str, int, int, int]
 
 
@@ -72,7 +73,8 @@ class Feed:
 
     def poll(self, limit: int) -> list[SyncDelivery]:
         """Return up to `limit` events that have arrived."""
-        self.ready = False  # First, because the callback can run before `poll` returns.
+        # Clear this first, because the callback can set it again before `poll` returns.
+        self.ready = False
         try:
             events = list(self.events.poll(limit, on_ready=self._on_ready, reserve=self.reserves))
         except NotFound as error:
@@ -106,7 +108,8 @@ class Leases:
     """The messages of one channel, limited by its prefetch count.
 
     The client renews their leases for as long as they are held. Further events wait in the client's
-    buffer, from where they move to idle workers. That buffer is what lets an urgent band stay ahead.
+    buffer, from where they can move to idle workers. With that buffer, an urgent band has its next
+    message ready, and so stays ahead of the others.
     """
 
     def __init__(self, db: SyncClient, wake: Callable[[], None]) -> None:
@@ -115,14 +118,15 @@ class Leases:
         self._prefetch = _UNLIMITED
         #: The feeds of active consumers, the least recently served first.
         self._feeds: list[Feed] = []
-        #: The feeds that stay open only for their held messages.
+        #: The feeds that have no consumer any more, and stay open until their messages are settled.
         self._draining: list[Feed] = []
         self._held: dict[Identity, Lease] = {}
         #: The held messages that no consumer has been given yet.
         self._fetched: deque[Lease] = deque()
         self._unsent_acks: deque[SyncDelivery] = deque()
         self._acked: OrderedDict[Identity, None] = OrderedDict()
-        #: Orders a redelivery and the outcome of a `start` in another thread.
+        #: Keeps `_hold` from handling a redelivery while another thread records the outcome of
+        #: `start`.
         self._lock = new_lock()
 
     @property
@@ -134,7 +138,8 @@ class Leases:
         """Change the limit of held messages. 0 is no limit."""
         self._prefetch = min(count, _UNLIMITED) or _UNLIMITED
         for feed in self._feeds:
-            # Celery changes the count by one for each task that has an ETA.
+            # Ignore small changes, because Celery changes the count by one for each task that has
+            # an ETA.
             if not 0.75 * self._capacity <= feed.capacity <= 2 * self._capacity:
                 feed.events.set_credits(self._capacity)
                 feed.capacity = self._capacity
@@ -150,8 +155,9 @@ class Leases:
 
     def subscribe(self, topic: str, tag: str, rank: tuple[int, int], *, reserves: bool) -> None:
         """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
-        # A more urgent feed needs its next messages at hand, or the others would slip in. One may
-        # be added at any time, so only a feed that is behind another can do without.
+        # An urgent feed needs its next messages in the buffer already, or less urgent ones would
+        # get ahead. A less urgent feed may be added at any time, so all feeds get double slots
+        # except those already behind another.
         is_behind = any(feed.rank < rank for feed in self._feeds)
         slots = min(self._prefetch * (1 if is_behind else 2), self._capacity)
         feed = Feed(
@@ -219,7 +225,7 @@ class Leases:
             if ack or not may_start:
                 self._drop(lease)
         if lease.event is not event and lease.identity not in self._held:
-            # It was delivered again meanwhile.
+            # The message was delivered again meanwhile. Give the new delivery the same outcome.
             (lease.event.ack_nowait if may_start else lease.event.release)()
         return may_start
 
@@ -267,11 +273,16 @@ class Leases:
 
     @property
     def _capacity(self) -> int:
+        """The credits of each feed: the prefetch count plus room for a buffer."""
         # The client grants credits when half are free. The buffer must not run empty before that.
         return min(3 * self._prefetch + 8, self._prefetch + 1024)
 
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
-        """Start holding an event. Return None if it repeats one that is held or was acked."""
+        """Start holding a delivered event, and return its lease.
+
+        Return None for a redelivery. If the event was acked already, it is acked again. If it is
+        still held, its lease switches to the new delivery.
+        """
         identity = feed.topic, event.partition, event.generation, event.position
         event.keep_alive()
         with self._lock:

@@ -1,7 +1,8 @@
 """Temporary queues, for remote control, events and replies. They live in their process's memory.
 
-An exchange has one short-lived topic for them. Each process that listens tails it once, and matches
-the messages against its own bindings. So a worker or a reply adds nothing to the cluster's metadata.
+Each exchange has one topic with a short retention for its temporary queues. Each process that
+listens tails that topic once, and matches the messages against its own bindings. So a new worker or
+reply queue adds nothing to the cluster's metadata.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from chronosdb.contrib.celery.topics import ensure_topic, or_create
 log: Final = logging.getLogger("chronosdb.celery")
 
 _SETTINGS: Final = {"retention_ms": 600_000, "dedup_window_ms": 600_000}
-#: The unread payloads of one queue. Beyond this, the oldest are discarded.
+#: The most bytes of unread payloads in one queue. Beyond this, the oldest are discarded.
 MAILBOX_BYTES: Final = 32 * 1024 * 1024
 #: How long a queue without `x-expires` outlives its last use.
 _EXPIRES_S: Final = 60.0
@@ -128,9 +129,11 @@ class Mailboxes:
         self._bindings = bindings
         self._by_name: dict[str, Mailbox] = {}
         self._listening: set[str] = set()
-        #: For each exchange that `bind_soon` has yet to listen to: since when it should have.
+        #: For each exchange that `bind_soon` is still waiting to listen to: the time from which its
+        #: messages must be replayed.
         self._missed_since_ms: dict[str, int] = {}
-        #: The first lock is held while `bind` waits for a node. The second never is.
+        #: `_lock` is held while `bind` waits for a node. `_names_lock` is never held during a
+        #: request.
         self._lock = new_lock()
         self._names_lock = new_lock()
 
@@ -177,7 +180,10 @@ class Mailboxes:
             mailbox.bindings = mailbox.bindings | {binding}
 
     def bind_soon(self, mailbox: Mailbox, binding: Binding) -> None:
-        """Do what `bind` does, but leave it to a thread to wait for a node."""
+        """Do what `bind` does, but wait for a node in a background thread.
+
+        The messages that are sent meanwhile are replayed once a node answers.
+        """
         exchange = binding.exchange
         mailbox.bindings = mailbox.bindings | {binding}
         with self._names_lock:  # The listener ends only if it finds no binding under this lock.
@@ -223,6 +229,10 @@ class Mailboxes:
     def _listen(
         self, exchange: str, tail: SyncTail, stack: ExitStack, missed: list[ReplayedEvent]
     ) -> None:
+        """In a thread: pass an exchange's messages to its queues, until none is left.
+
+        After an error, the queues are deleted and fail, so that their consumers declare them again.
+        """
         for earlier in missed:
             self._route(exchange, earlier)
         routed = {(one.partition, one.offset) for one in missed}

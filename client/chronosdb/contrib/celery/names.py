@@ -47,14 +47,15 @@ class Names:
 def is_temporary(queue: str, *, short_lived: bool, arguments: Mapping[str, Any]) -> bool:
     """Tell whether a queue belongs to one process, as those for control, events and replies do.
 
-    Its flags alone do not tell: workers can share a queue that has `auto_delete`. Its name can
-    mislead too, so it becomes a stored queue once it is used for tasks; see `Broker.keep`.
+    Its flags are not enough to tell, because workers can share a queue that has `auto_delete`. So
+    it must also have a generated name. That can mislead too, so a temporary queue becomes a stored
+    one once it is used for tasks; see `Broker.keep`.
     """
     return (short_lived or "x-expires" in arguments) and bool(_GENERATED.search(queue))
 
 
 def is_reply_queue(queue: str) -> bool:
-    """Tell whether a name has the form of a temporary queue that is addressed without an exchange."""
+    """Tell whether a queue is named like a reply queue, which is addressed without an exchange."""
     return bool(_REPLY.fullmatch(queue))
 
 
@@ -64,5 +65,5 @@ def is_uuid(value: object) -> bool:
 
 
 def uuid_of(text: str) -> str:
-    """Return an id of that form which depends only on `text`."""
+    """Return a UUID, like those that Celery generates, that depends only on `text`."""
     return str(UUID(digest(text)[:32], version=5))

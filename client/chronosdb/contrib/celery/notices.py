@@ -1,7 +1,7 @@
-"""A worker's events and control replies, which a thread sends so that no outage stops the worker.
+"""Sends a worker's events and control replies from a thread, so that no outage stops the worker.
 
-Celery sends its heartbeats from the event loop, and retries them without end. The events that
-an application sends inside `through_outbox` take the same way.
+Celery sends its heartbeats from the event loop, and would retry them there without end. The events
+that an application sends inside `through_outbox` are sent from such a thread too.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ class Notices:
             except Exception as error:  # noqa: BLE001 - later messages need this thread
                 self._fail(repr(error))
                 if isinstance(error, ChronosError) and error.retryable:
-                    self._discard()  # A monitor would take old heartbeats for a wrong clock.
+                    # Drop the waiting messages. A monitor would take old heartbeats for a sign of a
+                    # wrong clock.
+                    self._discard()
             else:
                 self._failing = False
 

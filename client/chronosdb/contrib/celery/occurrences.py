@@ -15,14 +15,16 @@ _MINUTE_MS: Final = 60_000
 _DAY_MS: Final = 86_400_000
 _REPEATED_MS: Final = 180 * _MINUTE_MS
 _OVERRIDABLE: Final = frozenset({"now", "is_due", "remaining_estimate", "remaining_delta"})
-#: Occurrences up to this late are all sent. Of older ones, only the last is, as in Celery's own beat.
+#: All missed occurrences are sent if they are at most this late. Otherwise only the last one is, as
+#: in Celery's own beat.
 LATE_MS: Final = 60_000
 
 
 def has_own_rule(schedule: Any) -> bool:
-    """Tell whether a schedule must be asked with `is_due`, because we cannot compute its times ahead.
+    """Tell whether a schedule's times cannot be computed ahead, so `is_due` must be asked.
 
-    We can for Celery's own two classes on the application's clock, and must for a class without `is_due`.
+    We can compute them for Celery's own interval and crontab, if these are unmodified and use the
+    application's clock. We have to compute them for a class that has no `is_due`.
     """
     is_due = getattr(schedule, "is_due", None)
     if is_due is None or getattr(is_due, "__func__", None) is schedules.BaseSchedule.is_due:
@@ -33,7 +35,7 @@ def has_own_rule(schedule: Any) -> bool:
 
 
 def last_run(schedule: Any, last_ms: int, recorded: str | None, now: dt.datetime) -> dt.datetime:
-    """Return the time of an entry's last run on its schedule's clock, which Celery passes to `is_due`.
+    """Return an entry's last run as its schedule's own clock showed it, for `is_due`.
 
     Args:
         schedule: The schedule, whose clock may have another zone or another time.
@@ -52,7 +54,10 @@ def last_run(schedule: Any, last_ms: int, recorded: str | None, now: dt.datetime
 def ask(
     schedule: Any, last: dt.datetime, is_due: Callable[[dt.datetime], tuple[object, object]]
 ) -> tuple[bool, int | None]:
-    """Return whether a schedule is due now, and the ms until it wants to be asked again, if it says."""
+    """Call `is_due`. Return whether the schedule is due, and the ms until it should be asked again.
+
+    The second value is None if the schedule does not say.
+    """
     zone = last.tzinfo
     # After a run in the second pass of a repeated hour, Celery's crontab can stay due without end.
     while last.fold and isinstance(schedule, schedules.crontab):
@@ -89,12 +94,14 @@ def following(schedule: Any, after_ms: int) -> int:
 
 
 def _midnight(zone: dt.tzinfo, days: int, after_ms: int) -> int:
+    """Return the next local midnight that begins a period of `days` days."""
     today = (_EPOCH + after_ms * _MILLISECOND).astimezone(zone).toordinal()
     day = dt.datetime.fromordinal((today // days + 1) * days).replace(tzinfo=zone)
     return (day - _EPOCH) // _MILLISECOND
 
 
 def _estimate(schedule: Any, from_ms: int) -> int:
+    """Return Celery's next occurrence after a run at `from_ms`, rounded up to a minute."""
     found_ms = from_ms + _remaining_ms(schedule, from_ms, from_ms)
     if isinstance(schedule, schedules.crontab):
         # Before Celery 5.5.2, an estimate across a change of the clocks is off by that change.
@@ -108,7 +115,10 @@ def _remaining_ms(schedule: Any, last_ms: int, now_ms: int) -> int:
 
 
 def _frozen(schedule: Any, now_ms: int) -> Any:
-    """Return a copy whose clock stands at a time. `copy` would lose a subclass's attributes."""
+    """Return a copy of a schedule whose clock stands still at `now_ms`.
+
+    `copy.copy` would lose the attributes of a subclass.
+    """
     frozen = object.__new__(type(schedule))
     vars(frozen).update(vars(schedule), nowfun=lambda: _local(schedule, now_ms))
     return frozen
@@ -119,7 +129,10 @@ def _local(schedule: Any, time_ms: int) -> dt.datetime:
 
 
 def upcoming(schedule: Any, last_ms: int, now_ms: int) -> int:
-    """Return the occurrence to send after the one at `last_ms`. It may be overdue."""
+    """Return the occurrence to send after the one at `last_ms`. It may be overdue.
+
+    If several were missed, and the first by more than `LATE_MS`, return only the latest.
+    """
     if (found_ms := following(schedule, last_ms)) >= now_ms - LATE_MS:
         return found_ms
     back_ms = LATE_MS

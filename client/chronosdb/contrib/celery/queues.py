@@ -42,12 +42,14 @@ class Queues:
         self._bindings = bindings
         self._default = Priorities(steps)
         self._bands = Bands(db)
-        #: The topics for which the user lacks a grant that `store_at_once` needs.
+        #: The topics for which the user lacks a grant that `store_at_once` needs, so that `store`
+        #: is used.
         self._unguarded: set[str] = set()
         self._declared: dict[str, Priorities] = {}
         #: The topics whose group is known to exist, each with its queue and band.
         self._created: dict[str, tuple[str, int]] = {}
-        #: The topics of the bands above 0 at the last `refresh`. It is replaced when they change.
+        #: The topics of all bands above 0, as of the last `refresh`. The set is replaced only when
+        #: it changes, so channels can compare it by identity.
         self.bands: frozenset[str] = frozenset()
 
     def declare(self, queue: str, max_priority: int) -> None:
@@ -85,7 +87,10 @@ class Queues:
         return topic
 
     def create_for_producers(self, queue: str) -> None:
-        """Create all of a queue's bands, if the cluster can deny that to a producer."""
+        """Create the topics of all of a queue's bands, if the cluster requires authentication.
+
+        A producer normally creates a band at its first use, but may lack the grant to do so.
+        """
         try:
             if self._db.auth.whoami() is not None:
                 for band in sorted(self.priorities(queue).bands):
@@ -150,7 +155,8 @@ class Queues:
     def size(self, queue: str, *, exact: bool) -> int:
         """Count the messages that are due, and that no consumer has.
 
-        With `exact`, that includes those in the buffers of clients, beyond their prefetch counts.
+        With `exact`, this includes the messages that workers have buffered beyond their prefetch
+        counts, which costs another request.
         """
         return sum(self.waiting(topic, exact=exact) for topic in self.topics(queue))
 
@@ -171,6 +177,7 @@ class Queues:
         return sum(map(self._purge, self.topics(queue)))
 
     def _purge(self, topic: str) -> int:
+        """Discard one topic's messages that no consumer has, and return their number."""
         pending = self._db.cancel_where(topic)
         waiting = self.waiting(topic, exact=True)
         if not waiting:

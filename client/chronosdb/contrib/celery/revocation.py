@@ -1,11 +1,12 @@
 """Revocation of tasks that wait in the database.
 
-Celery only tells the running workers, which remember a revocation for three hours. So the task's
-event is cancelled as well, and a marked copy that is due now takes its place. The worker that gets
-the copy does not run it, but stores the state REVOKED, sends the signals and fails any chord.
+Celery tells only the running workers, which remember a revocation for three hours. So we also
+cancel the task's event, and publish a marked copy that is due now. The worker that gets the copy
+does not run it, but stores the state REVOKED, sends the signals and fails any chord.
 
-That misses a task that some worker has had, one that has not been sent yet, such as a chain's later
-step, and one whose event has another id. So each revocation is also noted in a topic that workers read.
+That does not reach a task that a worker already has, one that has not been sent yet, such as a
+chain's later step, or one whose event has another id. So each revocation is also written as a
+*note* to a topic that the workers read.
 """
 
 from __future__ import annotations
@@ -31,12 +32,16 @@ from chronosdb.contrib.task_identity import event_id
 _WEEK_MS: Final = 7 * 24 * 3_600_000
 _SETTINGS: Final = {"retention_ms": _WEEK_MS, "dedup_window_ms": _WEEK_MS}
 _NOTES_MAX: Final = 200_000
-#: An earlier revocation may have stopped between withdrawing the event and publishing the copy.
+#: The states of a task that still needs revoking. "withdrawn" is among them, because an earlier
+#: revocation may have stopped between withdrawing the event and publishing the copy.
 _UNFINISHED: Final = {"waiting", "running", "retrying", "withdrawn"}
 
 
 def revoked_ids(envelope: Envelope) -> list[str]:
-    """Return the event ids of the tasks that a message of this process revokes on all workers."""
+    """Return the event ids of the tasks that a control message revokes on all workers.
+
+    The list is empty for any other message. Only pass a message that this process has encoded.
+    """
     if not envelope.exchange.endswith(".pidbox") or "ticket" in envelope.headers:
         return []
     # Any serializer is safe here, because this process has just encoded the body.
@@ -68,7 +73,8 @@ class Revocations:
         notes = [Event(payload=name.encode()) for name in ids]
         for topic in topics:
             with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
-                # A task can move only from the first of these counts to the second.
+                # With many ids, skip a topic that has no unfinished tasks. Count the pending ones
+                # first: a task that fires meanwhile then shows in the lag.
                 if (
                     len(ids) <= 2
                     or self._db.count_pending(topic)
@@ -94,10 +100,11 @@ class Revocations:
                 del self._noted[name]
 
     def is_noted(self, event: SyncDelivery, envelope: Envelope) -> bool:
-        """Tell whether a task was revoked before the last `load`.
+        """Tell whether a delivered task is revoked, according to the notes loaded so far.
 
-        A task that was sent after its revocation counts for as long as a worker would remember it,
-        and a retry that was sent during that time counts for good.
+        A task that was sent before its revocation always is. A later one is only if it is delivered
+        while a worker would still remember the revocation. For a retry, it is enough to have been
+        sent during that time.
         """
         if not self._noted or envelope.task_id is None:
             return False
@@ -106,7 +113,11 @@ class Revocations:
         return event.published_ts <= at_ms or _is_remembered(at_ms, seen_ms)
 
     def applied_to(self, envelope: Envelope) -> Envelope:
-        """Mark the retry of a revoked task and make it due now, if it could outlast the note."""
+        """Return the envelope to store, which is changed only for a revoked task's distant retry.
+
+        Such a retry could outlast the note of its revocation, so it is marked as revoked and made
+        due now.
+        """
         if not envelope.is_retry:
             return envelope
         now_ms = Seams().now_ms()
@@ -118,7 +129,11 @@ class Revocations:
         return replace(envelope, revoked=True, headers=envelope.headers | {"eta": None})
 
     def _revoke(self, topic: str, name: str) -> Event | None:
-        """Withdraw a task. If a worker has had it, return the note that those of 0.3.0 look for."""
+        """Replace a task's event in one topic with a copy that is marked as revoked.
+
+        If a worker has the task, it cannot be withdrawn. Then return an extra note, in the form
+        that workers of 0.3.0 look for.
+        """
         story = self._db.story(topic, name)
         if story is None or "send_id" not in (meta := story.event.meta) or meta.get("revoked"):
             return None
@@ -140,6 +155,7 @@ class Revocations:
         return None
 
     def _withdraw(self, topic: str, name: str, key: bytes | None) -> bool:
+        """Cancel a task's event, even if it has fired, and return whether that succeeded."""
         try:
             return self._db.cancel(topic, name, key=key, queued=True).outcome.endswith("cancelled")
         except Overloaded:  # After a failover, the leader cannot tell who holds the event.

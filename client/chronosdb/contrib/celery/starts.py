@@ -2,9 +2,10 @@
 
 A lost connection or a failover returns the worker's prefetched tasks to their queue, but Celery
 still has them. So each task must pass a check when the pool has room for it. A task without
-`acks_late` is also acked there, on condition of its lease, so that it never starts twice.
+`acks_late` is also acked at that point, on condition that its lease still holds, so that it never
+starts twice.
 
-Celery has no hook for that moment. The check wraps one method of each `Request`, until its first use.
+Celery has no hook for that moment. So we wrap one method of each `Request`, until its first call.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ def check_starts() -> None:
 
 
 def _on_received(sender: Any, request: Any, **_: Any) -> None:
+    """Wrap the last method that this worker's pool calls on a request before its task runs."""
     message = getattr(request, "message", None)
     if not getattr(message, "is_reserved", False):
         return
@@ -55,7 +57,11 @@ def _accept(request: Any, is_green: bool, *arguments: Any) -> None:
 
 
 def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
-    """Check a task for which a process of the prefork pool is free."""
+    """Check a task for which a process of the prefork pool is free, and then execute it.
+
+    The check of a task without `acks_late` includes its ack. That is awaited in a thread, so the
+    task is executed later, from the event loop.
+    """
     if request.task.acks_late:
         _execute_when_room(request, pool)
         return
@@ -76,8 +82,10 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
 
 
 def _execute_when_room(request: Any, pool: Any) -> None:
+    """Check a task without acking it, and give it to the pool if it may start."""
     if not _may_start(request, ack=False):
-        raise TaskRevokedError(request.id)  # The worker only frees the slot.
+        # On this exception, the worker only frees the task's slot.
+        raise TaskRevokedError(request.id)
     request.execute_using_pool(pool)
 
 

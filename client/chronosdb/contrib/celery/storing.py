@@ -1,8 +1,9 @@
-"""Which event a message becomes.
+"""Stores a message as an event, and chooses that event's id.
 
-A task's event has the task's id where it can, so that users and revocations find it. But Celery reuses
-an id for retries, and applications reuse ids too. `task_identity` says which waiting task a new one
-replaces. Any other task leaves it the id, and takes another.
+A task's event has the task's id if possible, so that users and revocations can find it. But Celery
+reuses an id for retries, and applications reuse ids too. `task_identity` says which waiting tasks,
+called *rivals*, a new task replaces. Any other waiting task keeps its event id, and the new one
+takes its second id or its send id.
 
 `store_at_once` has the node make those checks as part of the publish. Only if another task is in the
 way, or the node is too old for that, does `store` look at the ids one by one.
@@ -22,7 +23,7 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import is_uuid
 from chronosdb.contrib.task_identity import REPLACES_ANY, SCHEDULE, Identity, look_up
 
-#: How often a send competes with others for an id.
+#: How many times a send tries to take an id that concurrent sends are taking too.
 _TRIES: Final = 3
 
 
@@ -35,14 +36,16 @@ def store_at_once(
     bands: Sequence[str],
     replaces_any: bool,
 ) -> bool:
-    """Do what `store` does for a task in one request. Return False if that has stored nothing.
+    """Store a task under its own id in one request, with a guard in place of `store`'s look-ups.
+
+    Return False if the guard has failed. Nothing was stored then, and `store` must be used.
 
     Raises:
         AuthError: the user may not change the topic, or read those of the `bands`.
     """
     identity = _identity(envelope, replaces_any=replaces_any)
     name = identity.first_id
-    # An earlier attempt of this send may have found the ids taken.
+    # An earlier attempt of this send may have stored the task under its send id.
     absent = {(topic, send_id), *product(bands, (name, identity.second_id))}
     absent.discard((topic, name))
     guard = Guard(identity.rival_headers if envelope.is_schedule else None, sorted(absent))
@@ -69,20 +72,21 @@ def store(
     bands: Sequence[str] = (),
     replaces_any: bool = False,
 ) -> None:
-    """Publish a message, once however often this is called with the same `send_id`.
+    """Publish a message. Repeated calls with the same `send_id` store it only once.
 
-    It replaces the schedules that it must in the topics `bands`.
+    A scheduled task replaces its rivals in the topics `bands`.
     """
     if envelope.task_id is None:
         db.publish(topic, message_id=send_id, **_content(envelope, send_id))
         return
     identity = _identity(envelope, replaces_any=replaces_any)
-    # Looking first keeps two concurrent sends from cancelling each other.
+    # Find the rivals before storing, so that two concurrent sends cannot cancel each other.
     rivals = identity.rivals(bands, partial(_pending, db))
     has_second = (topic, identity.second_id) in rivals
     name = _store_task(db, topic, envelope, send_id, identity, has_second=has_second)
     rivals.pop((topic, name), None)
-    # A repeated send may have been replaced since its first attempt.
+    # Cancel the other rivals, unless this is a repeated send whose own event has been replaced
+    # since its first attempt.
     if (
         rivals
         and (own := db.get(topic, name, key=identity.key)) is not None
@@ -93,7 +97,11 @@ def store(
 
 
 def blind_event(envelope: Envelope, send_id: str, *, replaces_any: bool) -> dict[str, Any]:
-    """Return the arguments of a publish that cannot look at the topic first."""
+    """Return the arguments of a publish for a caller that cannot look up which ids are in use.
+
+    The event gets the task's id only if that looks freshly generated. Otherwise a scheduled task
+    gets its second id, and any other task its send id.
+    """
     content = _content(envelope, send_id)
     if replaces_any:
         content["meta"][REPLACES_ANY] = True
@@ -114,7 +122,10 @@ def _store_task(
     *,
     has_second: bool,
 ) -> str:
-    """Publish a task, and return its event's id. `has_second` tells that a rival has the second id."""
+    """Publish a task under the first id that it can take, and return that id.
+
+    `has_second` means that a rival has the second id, so the task must replace it there.
+    """
     content = _content(envelope, send_id)
     if not (envelope.is_retry or has_second):
         with suppress(Conflict):
@@ -122,7 +133,7 @@ def _store_task(
     names = [] if has_second else [identity.first_id]
     if envelope.is_schedule:
         names.append(identity.second_id)
-    # An earlier attempt of this send may have found the ids taken.
+    # An earlier attempt of this send may have stored the task under its send id.
     if db.get(topic, send_id, key=identity.key) is None:
         for name in names:
             if _take_id(db, topic, name, content, identity if envelope.is_schedule else None):
@@ -132,6 +143,7 @@ def _store_task(
 
 
 def _content(envelope: Envelope, send_id: str) -> dict[str, Any]:
+    """Return the arguments of a message's publish, other than its topic and id."""
     if envelope.task_id is None:
         return {"payload": envelope.encode()}
     # The header makes equal messages differ, so that only a repeated send is a duplicate.
@@ -152,7 +164,11 @@ def _pending(db: SyncClient, topic: str, name: str, key: bytes | None) -> Stored
 
 
 def _cancel(db: SyncClient, topic: str, name: str, key: bytes | None, send_id: object) -> None:
-    """Cancel the event of one send. If a concurrent send has just replaced it, put that one back."""
+    """Cancel the event that the send `send_id` has stored under the id `name`.
+
+    A concurrent send may have replaced it just before. The cancel has then hit that send's event,
+    so publish it again.
+    """
     db.cancel(topic, name, key=key)
     hit = db.get(topic, name, key=key)
     if hit is not None and hit.state == "cancelled" and hit.meta.get("send_id") != send_id:
@@ -163,7 +179,10 @@ def _cancel(db: SyncClient, topic: str, name: str, key: bytes | None, send_id: o
 def _replace(
     db: SyncClient, topic: str, earlier: StoredEvent, content: dict[str, Any]
 ) -> PublishResult:
-    """Replace an event. Of the senders that saw it, only the first does, and all get its result."""
+    """Replace the event `earlier`, and return the result.
+
+    If several senders try to replace the same event, only the first does, and all get its result.
+    """
     key = f"after {earlier.offset}"
     return db.publish(
         topic, message_id=earlier.message_id, replace=True, idempotency_key=key, **content
@@ -173,7 +192,11 @@ def _replace(
 def _take_id(
     db: SyncClient, topic: str, name: str, content: dict[str, Any], schedule: Identity | None
 ) -> bool:
-    """Store a task under an id. Return False if a task that must stay is waiting under it."""
+    """Store a task under the id `name`, and return whether that succeeded.
+
+    It fails if a task that must stay is waiting under that id, or if concurrent sends keep taking
+    the id first.
+    """
     send_id = content["meta"]["send_id"]
     for _ in range(_TRIES):
         earlier = db.get(topic, name, key=content["key"])
@@ -192,7 +215,10 @@ def _take_id(
 
 
 def _sender(db: SyncClient, topic: str, result: PublishResult) -> object:
-    """Return the send id of the event that a publish has named. It may have been replaced since."""
+    """Return the send id of the event that a publish result refers to.
+
+    That event may have been replaced since, and is then read from the log by its offset.
+    """
     stored = db.get(topic, result.message_id)
     if stored and (stored.partition, stored.offset) == (result.partition, result.offset):
         return stored.meta.get("send_id")

@@ -1,4 +1,4 @@
-"""The creation of topics on first use. One that exists keeps the settings that it has."""
+"""The creation of topics on first use. A topic that exists keeps its settings."""
 
 from __future__ import annotations
 

@@ -151,7 +151,8 @@ class Transport(base.Transport):
                 waker.wait(None if timeout is None else left_s)
         finally:
             if self.has_event_loop:
-                self.wake()  # This call may have taken a wakeup from the loop.
+                # This call may have consumed a wakeup that was meant for the event loop.
+                self.wake()
 
     def register_with_event_loop(self, connection: object, loop: Any) -> None:  # noqa: ARG002
         """Have a worker's event loop deliver the messages."""
@@ -165,6 +166,7 @@ class Transport(base.Transport):
             loop.remove(self._waker.fileno())
 
     def _on_readable(self) -> None:
+        """Deliver messages for one turn of the event loop, and ask for another if needed."""
         self.open_waker().wait(0)
         until_s = now_s() + _TURN_S
         while self._deliver():
@@ -173,6 +175,7 @@ class Transport(base.Transport):
                 return
 
     def _deliver(self) -> bool:
+        """Deliver one message from the first channel that has any. Return False if none has."""
         for channel in list(self.channels):
             if channel.deliver():
                 if channel in self.channels:  # The channels take turns.
@@ -181,12 +184,15 @@ class Transport(base.Transport):
         return False
 
     def broker(self) -> Broker:
-        """Return what the connections of this process share."""
+        """Return the `Broker` that this process's connections with these settings share."""
         return shared_broker(self._settings, self._steps)
 
 
 def _asks_for_patience(options: dict[str, Any]) -> bool:
-    """Tell whether a send's retry policy, which kombu copies into the options, exceeds the default."""
+    """Tell whether the application asks for more or longer retries than Celery's default.
+
+    kombu copies a send's retry policy into the transport options.
+    """
     return any(
         options[name] is None or options[name] > default
         for name, default in _DEFAULT_POLICY.items()

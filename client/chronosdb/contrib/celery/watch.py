@@ -1,4 +1,4 @@
-"""What a consuming process must learn while it runs: new bands of priorities, and revocations."""
+"""Keeps a consuming process informed of new bands of priorities and of revocations."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from chronosdb.contrib.celery.runtime import new_lock, sleep, start_daemon
 
 log: Final = logging.getLogger("chronosdb.celery")
 
-#: Producers announce a new band, except those of 0.3.0 and the outbox relay.
+#: Refresh this often even without an announcement. Producers of 0.3.0 and the outbox relay do not
+#: announce a new band.
 _REFRESH_S: Final = 15.0
 _RETRY_S: Final = 1.0
 
 
 class Watch:
-    """A thread that calls `refresh` after each announcement in a topic, and now and then.
+    """A thread that calls `refresh` after each announcement in a topic, and periodically.
 
     It runs while there are listeners, which it wakes after each refresh.
     """

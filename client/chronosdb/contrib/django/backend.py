@@ -151,6 +151,11 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         raise ResultDoesNotExist(result_id)
 
     def _from_node(self, result_id: str) -> Any:
+        """Return a task's result from the cluster, or None if the cluster does not know the task.
+
+        A saved result that is finished is final. Otherwise the task's event tells whether it can
+        still run, or has been abandoned.
+        """
         result = self._saved(result_id)
         if result is not None and result.is_finished:
             return result
@@ -177,6 +182,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         return None
 
     def _from_outbox(self, result_id: str) -> Any:
+        """Return the result of a task that is still in the outbox table, or None if it is not."""
         found = Table(adapt(connections[self.config.database])).find(result_id)
         if found is None:
             return None
@@ -188,7 +194,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
 
 
 def why_abandoned(story: Story) -> str | None:
-    """Return why no worker will run a task, if that is so."""
+    """Return the reason why no worker will run a task, or None if one still may."""
     outcome = story.of(GROUP)
     if story.event.state == "cancelled" or story.withdrawn:
         return "the task was cancelled"

@@ -18,10 +18,11 @@ from django.utils.module_loading import import_string
 from chronosdb.client import InvalidArgument
 from chronosdb.contrib.queue_layout import OPTIONS, Layouts
 
-#: The option that `recurring` reads. It is no field, because a `Config` is hashed.
+#: The option that `recurring` reads. It is not a field of `Config`, which must be hashable.
 SCHEDULES: Final = "schedules"
 _ATTEMPTS_MAX: Final = 100
-#: A result, which counts the attempts, is kept for a week.
+#: The longest wait. It must stay well below a week, for which the result that counts the attempts
+#: is kept.
 _BACKOFF_MAX_S: Final = 86_400
 
 
@@ -117,7 +118,10 @@ class Config:
         return function
 
     def retry_delay_s(self, failures: int, unit: float) -> float:
-        """Return the wait after so many failures. `unit`, from 0 to 1, shortens it by up to a fifth."""
+        """Return the seconds to wait after `failures` failed attempts.
+
+        `unit` is a random number from 0 to 1, which shortens the wait by up to a fifth.
+        """
         return float(min(self.backoff * 2 ** (failures - 1), self.backoff_max) * (1 - unit / 5))
 
     @property

@@ -1,8 +1,9 @@
-"""Keeps the cluster's schedules at what the living workers declare.
+"""Keeps the cluster's schedules equal to those that the running workers declare in their settings.
 
-Workers with equal schedules are one *release*, which lives while they renew its pending event in the
-results topic. A schedule exists while any living release declares it, as the one that started last
-defines it. So two releases never undo each other's changes.
+Workers with equal schedules form one *release*. A release *lives* as long as its workers keep
+renewing a pending event in the results topic. A schedule exists while any living release declares
+it, and the release that started last decides its definition. So two releases that run together
+during a deployment never undo each other's changes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ _log: Final = logging.getLogger("chronosdb.worker")
 STEP_MS: Final = 5_000
 #: How long a release lives after its last renewal.
 LIFE_MS: Final = 20_000
-#: How often all schedules are listed although no release has ended. Workers of 0.4.0 announce none.
+#: How often to look for undeclared schedules even if no release has ended. Workers of 0.4.0 store
+#: schedules without announcing a release.
 _LISTING_MS: Final = 300_000
 _KEY: Final = "releases"
 
@@ -37,7 +39,10 @@ class _Release(NamedTuple):
 
 
 class Convergence:
-    """One worker's part. Raises ImproperlyConfigured if its schedules are invalid."""
+    """One worker's part in keeping the schedules up to date.
+
+    Creating it raises ImproperlyConfigured if the schedules in the settings are invalid.
+    """
 
     def __init__(self, backend: ChronosBackend) -> None:
         self._backend = backend
@@ -46,7 +51,8 @@ class Convergence:
         self._now_ms = Seams().now_ms
         fingerprint = sha256(repr(sorted(self._wanted.items())).encode()).hexdigest()
         self._release = _Release(self._now_ms(), f"release-{fingerprint}", sorted(self._wanted))
-        #: By name: the generation that has this release's definition.
+        #: For each schedule that this worker has stored: its generation then, to detect later
+        #: changes.
         self._generations: dict[str, int] = {}
         #: When all schedules were last listed, and the names that were declared then.
         self._listed_ms = 0
@@ -59,7 +65,8 @@ class Convergence:
         releases = self._renew()
         now_ms = self._now_ms()
         if self._stepped_ms is not None and now_ms > self._stepped_ms + 2 * STEP_MS:
-            # An outage has kept the others from renewing, too.
+            # Steps were missed, as in an outage, which has kept other releases from renewing too.
+            # Change nothing until they have had time to do so.
             self._passive_until_ms = now_ms + LIFE_MS
         self._stepped_ms = now_ms
         if now_ms < self._passive_until_ms:
@@ -98,14 +105,17 @@ class Convergence:
                 stop.set_result(None)
 
     def _living(self) -> dict[str, tuple[_Release, int]]:
-        """Return the releases by id, each with the end of its life."""
+        """Return the living releases by id, each with the time at which it ends unless renewed."""
         with suppress(NotFound):
             events = self._topics.db.pending(self._topics.results, key=_KEY)
             return {one.message_id: (_Release(*one.json()), one.schedule_ts) for one in events}
         return {}
 
     def _renew(self) -> list[_Release]:
-        """Renew this release unless another of its workers just has, and return all that live."""
+        """Renew this release, unless another of its workers just has.
+
+        Return all living releases.
+        """
         living = self._living()
         self._release, until_ms = living.pop(self._release.id, (self._release, 0))
         if self._wanted and until_ms <= self._now_ms() + LIFE_MS - STEP_MS // 2:
@@ -120,6 +130,7 @@ class Convergence:
         return [self._release, *(release for release, _ in living.values())]
 
     def _is_stored(self, name: str) -> bool:
+        """Tell whether a schedule still exists as this worker has stored it."""
         if name in self._generations:
             with suppress(NotFound):
                 return self._topics.db.schedules.get(name).generation == self._generations[name]
@@ -142,11 +153,13 @@ class Convergence:
         self._generations[name] = stored.generation
 
     def _delete_undeclared(self) -> None:
+        """Delete the schedules of this prefix that no living release declares."""
         schedules = self._topics.db.schedules
         prefix = self._backend.config.prefix
         with suppress(AuthError):  # A user who cannot list schedules has stored none.
             stored = {one.name for one in schedules.list() if one.meta.get(DECLARED_BY) == prefix}
-            # A release announces itself before it stores a schedule, so this order misses none.
+            # Read the releases after the schedules. A release announces itself before it stores a
+            # schedule, so none of the listed schedules can belong to a release that we miss.
             kept = {name for release, _ in self._living().values() for name in release.names}
             for name in sorted(stored - kept - self._wanted.keys()):
                 with suppress(NotFound):

@@ -65,7 +65,7 @@ def _available() -> list[Framework]:
 #: Django's own comes first.
 FRAMEWORKS: Final = _available()
 
-#: Code that uses either framework can catch it.
+#: A subclass of both frameworks' exceptions, so that code that uses either can catch it.
 ResultDoesNotExist: Final[type[Exception]] = type(
     "TaskResultDoesNotExist",
     tuple(one.does_not_exist for one in FRAMEWORKS),
@@ -74,7 +74,10 @@ ResultDoesNotExist: Final[type[Exception]] = type(
 
 
 def project_framework() -> Framework:
-    """Return the backport if it is in INSTALLED_APPS or has no alternative, or else Django's own."""
+    """Return the project's framework.
+
+    That is the backport if it is in INSTALLED_APPS or is the only one, and otherwise Django's own.
+    """
     listed = any(name.partition(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
     return FRAMEWORKS[-1 if listed else 0]
 

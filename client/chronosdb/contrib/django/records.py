@@ -24,7 +24,7 @@ _TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at"
 def ready(
     task: Any, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], backend: str
 ) -> Any:
-    """Return the result of a task that has not been enqueued yet."""
+    """Return a new result in the state READY, for a task that has not been enqueued yet."""
     base = framework_of(task).base
     return base.TaskResult(
         task=task,
@@ -103,7 +103,11 @@ def update(result: Any, **fields: object) -> None:
 
 
 def fail(result: Any, error: BaseException) -> None:
-    """Mark a result as failed. A long traceback loses its middle, and earlier ones their start."""
+    """Mark a result as failed, and add `error` to its errors.
+
+    To bound the result's size, a long traceback loses its middle, and only the ends of earlier
+    tracebacks are kept.
+    """
     text = "".join(traceback.format_exception(error))
     half = _TRACEBACK_CHARS_MAX // 2
     if len(text) > _TRACEBACK_CHARS_MAX:

@@ -17,13 +17,14 @@ from chronosdb.contrib.django.config import Config
 from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.topics import Topics
 
-#: The header that marks a schedule, and its events, as declared in the settings of a prefix.
-#: A node returns a warning when a schedule with this header is edited or deleted.
+#: The header that marks a schedule, and its events, as declared in Django's settings. Its value is
+#: the back end's prefix. A node returns a warning when such a schedule is edited or deleted.
 DECLARED_BY: Final = "django_schedule_of"
 #: The arguments of `Schedules.put` that an entry may have.
 _TIMING: Final = ("cron", "every", "tz", "catch_up", "jitter", "overlap", "expires_after")
 _KEYS: Final = ("task", "args", "kwargs", "queue_name", "priority", *_TIMING)
-#: The limits of a schedule. A worker that hit one would already have stored the other entries.
+#: A node's limits for a schedule. We check them first, because a worker that hit one while storing
+#: would already have stored the other entries.
 _NAME_CHARS: Final = 80
 _PAYLOAD_BYTES: Final = 16 * 1024
 
@@ -38,7 +39,10 @@ class Backend(Protocol):
 
 
 def declared(backend: Backend) -> dict[str, dict[str, Any]]:
-    """Return the arguments of `Schedules.put` by name. Raises ImproperlyConfigured; needs no node."""
+    """Return the arguments of `Schedules.put` for each schedule in the settings, by its name.
+
+    This needs no node. It raises ImproperlyConfigured if an entry is invalid.
+    """
     found = {}
     for name, entry in backend.schedules.items():
         try:
@@ -66,6 +70,7 @@ def place_in_settings(backend: Backend, name: str) -> str:
 
 
 def _arguments(backend: Backend, name: object, entry: object) -> dict[str, Any]:
+    """Validate one entry of the settings, and return its arguments for `Schedules.put`."""
     if not (isinstance(name, str) and re.fullmatch(r"(?a)[\w.-]+", name)):
         raise ValueError("the name must be letters, digits, '.', '_' or '-'")
     if not isinstance(entry, Mapping) or not isinstance(entry.get("task"), str):
@@ -87,7 +92,7 @@ def _arguments(backend: Backend, name: object, entry: object) -> dict[str, Any]:
         **{key: entry[key] for key in _TIMING if key in entry},
     }
     check_timing(**timing)
-    # It has no time or id of its own, so that storing it again changes nothing.
+    # The payload has no time or id of its own, so that storing the schedule again changes nothing.
     payload = records.encode(records.ready(task, "", args, kwargs, backend.alias))
     if len(payload) > _PAYLOAD_BYTES:
         raise ValueError(

@@ -22,15 +22,17 @@ from chronosdb.contrib.django.topics import GROUP, occurrence_id
 
 _log: Final = logging.getLogger("chronosdb.worker")
 
-#: How many of the client's timeouts a finished task waits for a node to take its result.
+#: How many times to try saving a result. Each try can last for the client's timeout.
 _SAVE_ATTEMPTS: Final = 60
-#: The header of a *watch*, with the id of the event that it watches. A task that expires or becomes a
-#: dead letter is not delivered again, so its watch is what lets a worker report the end.
+#: The header of a *watch*: an event that asks a worker to check on a task later. Its value is the
+#: id of the task's event. A task that expires or becomes a dead letter is not delivered again, so
+#: without a watch no worker would mark its result as failed.
 _WATCHES: Final = "django_watches"
 _WATCH_MIN_S: Final = 5.0
 _WATCH_MAX_S: Final = 300.0
-#: A new release's schedule runs while old workers still serve its queue. Its occurrences therefore wait
-#: at least this long for a worker that has their task, and are offered at this interval.
+#: During a deployment, a new release's schedule fires while old workers still serve its queue. So
+#: an occurrence waits at least `_DEPLOY_S` for a worker that can import its task, and is offered
+#: again every `_OFFER_S`.
 _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
 
@@ -69,7 +71,10 @@ class Runner:
 
     @contextmanager
     def _alone(self, result_id: str) -> Iterator[None]:
-        """Wait for an earlier delivery of the task, which a reconnect has left running here."""
+        """Run a block as this process's only run of a task, after waiting for any earlier run.
+
+        After a reconnect, a task can be delivered again while it is still running here.
+        """
         mine: Future[None] = Future()
         while (earlier := self._running.setdefault(result_id, mine)) is not mine:
             earlier.result()
@@ -80,7 +85,10 @@ class Runner:
             mine.set_result(None)
 
     def _start(self, event: SyncDelivery, result_id: str) -> Any:
-        """Save and return the result as running, or return None if the task has finished."""
+        """Save the task's result as RUNNING and return it, or return None if it has finished.
+
+        A task that cannot be loaded becomes a dead letter, unless it may wait for a deployment.
+        """
         saved = self._topics.saved_result(result_id)
         try:
             result = records.decode(saved or event.payload, result_id, self._backend.alias)
@@ -91,7 +99,9 @@ class Runner:
             raise Reject(reason) from error
         if result.is_finished:
             return None
-        if result.status == "RUNNING":  # A worker has crashed.
+        # An earlier attempt has crashed. Further crashes may make the task a dead letter, so watch
+        # it.
+        if result.status == "RUNNING":
             self._watch(result, event.message_id)
         now = timezone.now()
         if result.enqueued_at is None:  # It is an occurrence of a schedule.
@@ -110,6 +120,7 @@ class Runner:
         return (event.attempt - 1) * _OFFER_S < max(least_s, self._backend.config.unknown_task_wait)
 
     def _run(self, result: Any, event: SyncDelivery) -> None:
+        """Call a task and send its signals. Then save its result, or have it retried."""
         task = result.task
         framework = framework_of(result.task)
         sender = type(self._backend)
@@ -141,7 +152,10 @@ class Runner:
             framework.signals.task_finished.send_robust(sender, task_result=result)
 
     def _retry_delay_s(self, result: Any, event: SyncDelivery) -> float | None:
-        """Return the wait for the next attempt, or None if there is none or the task expires first."""
+        """Return the seconds until the next attempt.
+
+        Return None if the task has used all its attempts, or would expire before the next one.
+        """
         config = self._backend.config
         if len(result.errors) >= config.max_attempts:
             return None
@@ -169,14 +183,21 @@ class Runner:
         if event.expires_ts is not None:
             with _waiting_out_outages():
                 self._watch(result, event.message_id)
-        # The result counts the attempts. The topic's `max_attempts` is left for crashes.
-        with suppress(LeaseLost):  # It is delivered again at once.
+        # The saved result counts the failed attempts, so this nack does not count. The topic's
+        # `max_attempts` then limits only crashes.
+        # Without the lease, the task is delivered again at once.
+        with suppress(LeaseLost):
             event.nack(delay_s, counts=False, error=error)
 
     def _watch(self, result: Any, message_id: str) -> None:
-        """Have some worker look at a task again, after as long as its last attempt has lasted."""
+        """Publish a watch, so that some worker checks on the task later.
+
+        The delay is the time since the task's last attempt began, within limits, so that the checks
+        become less frequent.
+        """
         age_s = (timezone.now() - result.last_attempted_at).total_seconds()
-        with suppress(AuthError):  # A worker that may only consume cannot.
+        # A worker that may only consume cannot publish a watch.
+        with suppress(AuthError):
             self._topics.publish(
                 self._topic_of(result),
                 payload=result.id,
@@ -190,7 +211,7 @@ class Runner:
         return self._topics.of(result.task.queue_name, result.task.priority)
 
     def _report_if_abandoned(self, watch: SyncDelivery) -> None:
-        """Finish a task that no worker will get again, or go on watching an unfinished one."""
+        """Fail a watched task if no worker will get it again, or else keep watching it."""
         result_id = watch.payload.decode()
         message_id = str(watch.meta[_WATCHES])
         if (saved := self._topics.saved_result(result_id)) is None:
@@ -200,7 +221,7 @@ class Runner:
         if result.is_finished or story is None:
             return
         outcome = story.of(GROUP)
-        # The result of a task that was just acked is still on its way.
+        # If the task was just acked, its result is still on its way to the results topic.
         is_alive = outcome is not None and outcome.state in {"running", "acked"}
         if is_alive or (reason := why_abandoned(story)) is None:
             self._watch(result, message_id)
@@ -227,6 +248,7 @@ class Runner:
             self._save_patiently(result_id, payload)
 
     def _save_patiently(self, result_id: str, payload: bytes) -> None:
+        """Save a result, and keep trying through an outage of up to `_SAVE_ATTEMPTS` timeouts."""
         for attempts_left in reversed(range(_SAVE_ATTEMPTS)):
             try:
                 self._topics.save_result(result_id, payload)
@@ -239,7 +261,7 @@ class Runner:
 
 @contextmanager
 def _waiting_out_outages() -> Iterator[None]:
-    """Have the event delivered again after an outage, which is no fault of the task."""
+    """Turn a retryable error into an uncounted retry: an outage is not the task's fault."""
     try:
         yield
     except ChronosError as error:

@@ -18,7 +18,7 @@ from chronosdb.contrib.django.config import Config
 from chronosdb.contrib.queue_layout import Layout
 
 GROUP: Final = "django"
-#: The ends of a queue's topic names, by the sign of the priority, highest first.
+#: The suffixes of a queue's topic names, by the sign of the priority, most urgent first.
 BANDS: Final = {1: ".high", 0: "", -1: ".low"}
 #: The retention and the dedup window, which is the lifetime of a result. A node refuses a retention
 #: that is shorter than the window, so its own default cannot be used.
@@ -39,16 +39,23 @@ class Topics:
         self.results = f"{config.prefix}_results"
         self._created: set[str] = set()
         self._layouts = config.layouts
-        #: The mode that `create` has asked for and got, by topic.
+        #: By topic: "fair" if `create` has asked for that mode and the group has it, or else None.
         self.modes: dict[str, Literal["fair"] | None] = {}
 
     def of(self, queue: str, priority: int) -> str:
-        """Return the topic of a task. An odd character becomes a dot and two hex digits a byte."""
+        """Return the topic for a queue and a priority.
+
+        Each byte of the queue's name other than a letter, digit, "_" or "-" is written as a dot and
+        two hex digits.
+        """
         name = re.sub(rb"[^\w-]", lambda byte: b".%02x" % byte[0][0], queue.encode()).decode()
         return f"{self._prefix}.{name}{BANDS[(priority > 0) - (priority < 0)]}"
 
     def holding(self, result_id: str, queues: Collection[str]) -> list[str]:
-        """Return the topics that may hold a task. Without `queues`, all queues are considered."""
+        """Return the topics that may hold a task, judging by the hash at the start of its id.
+
+        If `queues` is empty, the topics of all queues are considered.
+        """
         names = [self.of(queue, band) for queue in queues for band in BANDS]
         names = names or [topic.name for topic in self.db.topics() if self._is_queue(topic.name)]
         return [name for name in names if result_id.startswith(_tag(name))]
@@ -63,7 +70,8 @@ class Topics:
         if topic in self._created or not (topic == self.results or self._is_queue(topic)):
             return
         layout = Layout() if topic == self.results else self._layouts.of(self._queue_of(topic))
-        # An operator may have created it with other settings, and kept that right to themselves.
+        # An operator may have created the topic with other settings, and this user may not be
+        # allowed to create topics.
         with suppress(Conflict, AuthError):
             self.db.create_topic(
                 topic, layout.partitions, retention_ms=_KEPT_MS, dedup_window_ms=_KEPT_MS
@@ -105,12 +113,18 @@ class Topics:
 
 @cache
 def shared_topics(config: Config) -> Topics:
-    """Return the one `Topics` of this process. Django makes a back end for each thread or task."""
+    """Return this process's shared `Topics` for a configuration.
+
+    Django makes a back end for each thread or async task, and they should all use one client.
+    """
     return Topics(config)
 
 
 def new_result_id(topic: str) -> str:
-    """Return a random id that begins with a hash of its topic, so a look-up asks only that one."""
+    """Return a new random id that begins with a hash of the task's topic.
+
+    A look-up then needs to ask only that topic.
+    """
     return _tag(topic) + get_random_string(32 - _TAG_CHARS)
 
 

@@ -44,7 +44,10 @@ class _Tracing:
 
     @contextmanager
     def send(self, publication: Publication) -> Iterator[None]:
-        """Make one span for a call. A deferred event only gets its caller's context."""
+        """Make one span for a publish call, and add its context to the events' headers.
+
+        A deferred event gets no span of its own, only the context of its caller.
+        """
         if publication.deferred:
             publication.add_headers(_current_headers())
             yield
@@ -68,9 +71,9 @@ class _Tracing:
                 span.set_attribute(names.DUPLICATE, result.duplicate)
 
     async def process(self, job: Job, call_next: Callable[[], Awaitable[object]]) -> None:
-        """Run a handler in a new trace, with its producer's baggage and a link to its span.
+        """Run a handler in a new trace, with the producer's baggage and a link to its span.
 
-        As a child, the span would make the producer's trace as long as the event's delay.
+        If the span were the producer's child, that trace would last as long as the event's delay.
         """
         event = job.event
         headers = {name: value for name, value in event.meta.items() if isinstance(value, str)}

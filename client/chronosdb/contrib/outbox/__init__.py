@@ -1,4 +1,4 @@
-"""The SQL outbox: publish, cancel and reschedule exactly if your SQL transaction commits.
+"""The SQL outbox: publish, cancel and reschedule if and only if your SQL transaction commits.
 
     with session.begin():
         session.add(order)

@@ -1,4 +1,8 @@
-"""The rows of `through_outbox`, whose writer could not see which event ids are in use."""
+"""Relays the Celery tasks that `through_outbox` has written.
+
+Their writer could not see which event ids are in use. So the relay looks them up, chooses each
+task's id, and replaces or cancels the tasks that it supersedes.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from chronosdb.contrib.task_identity import (
     task_headers,
 )
 
-#: Ten full batches.
+#: The most event ids that are remembered from committed transactions: ten full batches.
 _RECENT_MAX: Final = 10_000
 
 
@@ -31,8 +35,9 @@ class CeleryTasks:
     def __init__(self, db: SyncClient) -> None:
         self._db = db
         self._bands = Bands(db)
-        #: By topic, event id and key, outlines of the tasks that may not have reached their topics yet:
-        #: those of the open transaction, and of the last committed ones.
+        #: Outlines of the tasks that a look-up may not find yet, by (topic, event id) and then by
+        #: key. `_open` has those of the open transaction. `_recent` has those of the last committed
+        #: ones, whose effects may not have reached their topics.
         self._open: dict[tuple[str, str], dict[bytes | None, Event]] = {}
         self._recent: dict[tuple[str, str], dict[bytes | None, Event]] = {}
         #: The results of this transaction's look-ups, by topic, event id and key.
@@ -67,7 +72,7 @@ class CeleryTasks:
             del self._recent[place]
 
     def add(self, tx: Transaction, topic: str, event: Event, sent_ms: int) -> bool:
-        """Publish an event if it is a task, and return whether it is.
+        """If an event is a Celery task, add its publish to `tx` and return True.
 
         The task replaces those that were waiting at `sent_ms`, even if they are overdue by now.
         """
@@ -101,20 +106,23 @@ class CeleryTasks:
         return self._stored[topic, name, key]
 
     def _is_taken(self, topic: str, name: str) -> bool:
+        """Tell whether an event id is in use in a topic, or is about to be."""
         place = topic, name
         return place in self._open or place in self._recent or bool(self._look_up(*place))
 
     def _waiting(self, topic: str, name: str, key: bytes | None) -> Event | StoredEvent | None:
+        """Return the task that waits under an id and key, even if it has not reached its topic."""
         place = topic, name
         found = self._open.get(place, {}).get(key) or self._look_up(*place, key)
         if found is None and (recent := self._recent.get(place, {}).get(key)):
-            # If another key has the id by now, the task has arrived and ended.
+            # If an event with another key has the id by now, the remembered task has arrived and
+            # ended.
             return None if key and self._look_up(*place) else recent
         return None if isinstance(found, StoredEvent) and found.state != "pending" else found
 
 
 def _task_headers(event: Event) -> Mapping[str, Any]:
-    """Return the Celery headers of a row's event; none if it is not from `through_outbox`."""
+    """Return the Celery headers of a row's event; empty if it is not from `through_outbox`."""
     is_task = asks_for_group(event, "celery") and "send_id" in event.meta
     return task_headers(event.payload) if is_task else {}
 

@@ -1,4 +1,4 @@
-"""Rows that have the relay create their topic, for writers that cannot reach a node themselves."""
+"""The header that asks the relay to create a row's topic, for writers that reach no node."""
 
 from __future__ import annotations
 
@@ -16,25 +16,26 @@ _VALUE: Final = re.compile(r"(\S*) (\d{1,19})(?: ([01]) (\d{1,4}))?")
 
 def creation_header(group: str, retention_ms: int, layout: Layout) -> dict[str, str]:
     """Return the header that asks for a topic with a group. The relay removes it."""
-    # An older relay parks a row whose header has a layout.
+    # Omit the default layout, because an older relay parks a row whose header has one.
     extra = "" if layout == Layout() else f" {layout.fair:d} {layout.partitions}"
     return {_HEADER: f"{group} {retention_ms}{extra}"}
 
 
 def asks_for_group(event: Event, group: str) -> bool:
-    """Tell whether an event has the header, for this group."""
+    """Tell whether an event has the creation header, and it names `group`."""
     return str(event.meta.get(_HEADER)).startswith(f"{group} ")
 
 
 def create_topic(db: SyncClient, topic: str, event: Event) -> bool:
-    """Create a topic if its event asks for that, and tell whether it does."""
+    """If `event` has the creation header, create its topic and group, and return True."""
     if (text := event.meta.get(_HEADER)) is None:
         return False
     if (parts := _VALUE.fullmatch(str(text))) is None:
         raise InvalidArgument(f"the row is malformed: its header {_HEADER} is {text!r:.80}")
     group, retention, fair, partitions = parts.groups()
     layout = Layout(fair == "1", int(partitions or 1))
-    # An operator may have created it with other settings, and kept that right to themselves.
+    # An operator may have created the topic with other settings, and this user may not be allowed
+    # to create topics.
     with suppress(Conflict, AuthError):
         db.create_topic(
             topic, layout.partitions, retention_ms=int(retention), dedup_window_ms=int(retention)
@@ -45,7 +46,7 @@ def create_topic(db: SyncClient, topic: str, event: Event) -> bool:
 
 
 def without_header(event: Event) -> Event:
-    """Return an event as it is published."""
+    """Return an event without the creation header, which is not published."""
     if _HEADER not in event.meta:
         return event
     return changed(event, meta={name: one for name, one in event.meta.items() if name != _HEADER})

@@ -15,7 +15,7 @@ from chronosdb.contrib.outbox.table import Table
 
 #: SQLAlchemy's URLs may name a driver after the scheme.
 _URL: Final = re.compile(r"(?P<scheme>\w+)(?:\+\w+)?://(?P<rest>.*)", re.DOTALL)
-#: Unless the DSN has its own. With these, a dead server is noticed within half a minute.
+#: Used unless the DSN sets them. With these, a dead server is noticed within half a minute.
 _LIBPQ_DEFAULTS: Final = {
     "connect_timeout": 10,
     "keepalives_idle": 15,

@@ -1,7 +1,7 @@
-"""The order of rows for one event, when some of them are parked.
+"""Keeps the rows for one event in order when some of them are parked.
 
-A later row that does not need them goes ahead and makes them obsolete, so that a bad row cannot block
-its own correction. Any other is parked behind them.
+A later row that supersedes the parked ones, such as a cancel, goes ahead and makes them obsolete.
+So a bad row cannot block its own correction. Any other later row is parked behind them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from chronosdb.contrib.task_identity import is_schedule, split_band, task_header
 
 
 class Order(NamedTuple):
-    """What a batch means for parked rows, and they for it."""
+    """The rows of a batch that must be parked, and the parked rows that it makes obsolete."""
 
     #: By the id of each row to park: the parked row that it must follow.
     behind: dict[int, int]
@@ -24,7 +24,7 @@ class Order(NamedTuple):
 
 
 def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
-    """Place a batch after the parked rows that have the same message ids."""
+    """Compare a batch with the parked rows that have the same message ids; see `Order`."""
     by_event: defaultdict[tuple[str, str], list[Earlier]] = defaultdict(list)
     for one in parked:
         by_event[split_band(one.topic)[0], one.message_id].append(one)
@@ -42,7 +42,10 @@ def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
 
 
 def _supersedes(row: Row, earlier: Earlier) -> bool:
-    """Tell whether a row settles everything that an earlier one for its event would."""
+    """Tell whether a row makes an earlier row for the same event unnecessary.
+
+    A cancel or a replace always does, and so does a row with the same verb.
+    """
     return _action(row.verb) in {"cancel", "replace", _action(earlier.verb)}
 
 
@@ -52,7 +55,11 @@ def _action(verb: str) -> str:
 
 
 def _concerns(row: Row, earlier: Earlier) -> bool:
-    """Tell whether two rows are about one event. A change without a key applies under every key."""
+    """Tell whether two rows with the same message id are about the same event.
+
+    Their keys must be equal, except that a cancel or reschedule without a key applies under every
+    key.
+    """
     if row.topic != earlier.topic:  # A Celery task keeps its identity under another priority.
         return is_schedule(task_headers(bytes(row.payload)))
     is_general = any(

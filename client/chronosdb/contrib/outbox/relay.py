@@ -2,8 +2,8 @@
 
 Rows travel in batches, each as one ChronosDB transaction. A batch's id is committed in SQL before
 the batch is sent, so after a crash the same rows are sent under the same id, and the node ignores
-the repeat. An id derived from the rows would not do: a transaction that commits late adds older
-rows, which the node would then ignore too.
+the repeat. An id derived from the rows would not do. A SQL transaction that commits late adds rows
+with lower numbers, and the node would ignore those too. See `table` for the states of a row.
 """
 
 from __future__ import annotations
@@ -39,10 +39,10 @@ log: Final = logging.getLogger("chronosdb.outbox")
 POLL_S: Final = 0.1
 _BATCH_ROWS: Final = 1000
 _RETRY_MAX_S: Final = 5.0
-#: How long the rows for a full topic wait before the next try, and the client's timeout for that.
+#: How long the rows for a full topic are *held* before the next try, and the timeout of that try.
 _HOLD_MS: Final = 5000
 PROBE_TIMEOUT_S: Final = 0.25
-#: The verbs of the rows that go to an exchange, and those of their copies.
+#: The verb of each row that goes to an exchange, with the verb of the copies that it is routed to.
 _ROUTED_VERBS: Final = {"route": "publish", "route replace": "replace"}
 
 
@@ -66,9 +66,9 @@ class Relay:
     ) -> None:
         self._db = db
         self._probe = probe or db
-        #: By topic that was full: when to try it again, in epoch ms.
+        #: For each topic that was full: when to try it again, in epoch ms.
         self._held_until_ms: dict[str, int] = {}
-        #: The topics that rows have asked for, and that exist.
+        #: The topics that rows have asked the relay to create, and that are known to exist.
         self._created: set[str] = set()
         #: The topics of the last batch that was sent.
         self._topics: set[str] = set()
@@ -76,7 +76,8 @@ class Relay:
         self._now_ms = Seams().now_ms
         self._open_table = open_table
         self._prepare = prepare
-        #: Halved by each refusal until the bad row is alone, and doubled by each success.
+        #: The most rows in the next batch. Each refusal halves it, until the bad row is alone, and
+        #: each success doubles it.
         self._limit = _BATCH_ROWS
         #: A queue, because its `put` is safe in a signal handler.
         self._stop: SimpleQueue[None] = SimpleQueue()
@@ -118,11 +119,16 @@ class Relay:
             return mine
 
     def _held(self) -> list[str]:
+        """Return the full topics whose rows must still wait."""
         now_ms = self._now_ms()
         # The upper bound ends a hold when the clock is set back.
         return [one for one, ms in self._held_until_ms.items() if now_ms < ms <= now_ms + _HOLD_MS]
 
     def _settle(self, table: Table, stamped: Sequence[Row]) -> None:
+        """Send the stamped batch and delete its rows, or deal with its refusal.
+
+        Rows that must follow a parked row are first parked behind it.
+        """
         batch = stamped[0].batch
         behind, obsolete = order(stamped, table.parked_before(stamped[-1].id))
         for row_id, earlier_id in behind.items():
@@ -146,20 +152,28 @@ class Relay:
         self._limit = min(2 * self._limit, _BATCH_ROWS)
 
     def _refused(self, table: Table, rows: Sequence[Row], error: ChronosError) -> None:
-        """Hold a full topic, halve the batch, or park its only row. Raise any other error."""
+        """Handle the failure of a batch.
+
+        If a topic is full, its rows are held. If a row was refused, the batch is halved until that
+        row is alone, and then it is parked. Any other error is raised, so that the batch is sent
+        again.
+        """
         batch = rows[0].batch
         if (topic := _full_topic(error)) is not None:
             if topic not in self._held_until_ms:
                 log.warning("the outbox rows for topic %r wait: %r", topic, error.message)
             self._held_until_ms[topic] = self._now_ms() + _HOLD_MS
-            for row in rows:  # Such a row may be for the full topic too.
+            # A row that the relay routes may be for the full topic too, so hold those as well.
+            for row in rows:
                 if row.verb in _ROUTED_VERBS:
                     self._held_until_ms[row.topic] = self._held_until_ms[topic]
             table.unstamp(batch)
         elif not _is_refusal(error):
             raise error
         elif isinstance(error, NotFound) and self._created & self._topics:
-            self._created.clear()  # Somebody may have deleted one. The batch is sent again.
+            # Somebody may have deleted one of those topics. Create them again when the batch is
+            # next sent.
+            self._created.clear()
         elif len(rows) > 1:
             self._limit = len(rows) // 2
             table.unstamp(batch)
@@ -169,6 +183,7 @@ class Relay:
             log.warning("outbox row %d is parked: %r", rows[0].id, error.message)
 
     def _send(self, batch: str, rows: Sequence[Row]) -> None:
+        """Commit a batch. If one of its topics was full, try first with the short timeout."""
         topics = {row.topic for row in rows}
         for topic in topics:
             self._prepare(topic)
@@ -183,6 +198,7 @@ class Relay:
             self._held_until_ms.pop(topic, None)
 
     def _commit(self, db: SyncClient, batch: str, rows: Sequence[Row]) -> None:
+        """Commit a batch's effects in one transaction, and create the topics that it asks for."""
         asked = set()
         events = self._events(rows)
         self._topics = {row.topic for row, _ in events}
@@ -224,6 +240,7 @@ class Relay:
 
 
 def _add(tx: Transaction, row: Row, event: Event) -> None:
+    """Add the effect that a row's verb names to a transaction."""
     plain = row.verb.removesuffix(UNTIL_STARTED)
     reuse = partial(
         tx.publish_many,
@@ -255,7 +272,7 @@ def _full_topic(error: ChronosError) -> str | None:
 
 
 def _is_refusal(error: ChronosError) -> bool:
-    """Return whether a batch failed because of a row in it. A rejected token is no row's fault."""
+    """Tell whether a batch failed because of one of its rows, unlike with a rejected token."""
     if isinstance(error, AuthError):
         return "needs" in error.details
     if isinstance(error, Conflict):

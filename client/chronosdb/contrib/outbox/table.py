@@ -160,7 +160,7 @@ class Table:
         return bool(self._sql("SELECT 1 FROM sqlite_master WHERE name = 'chronos_outbox'"))
 
     def create(self) -> None:
-        """Create the table unless it exists. Only then does it need the right to."""
+        """Create the table unless it exists. Checking first needs no right to create tables."""
         if not self.exists():
             for statement in _SCHEMA:
                 self._sql(statement.format_map(_TYPES[self._sql.dialect]))
@@ -206,10 +206,13 @@ class Table:
 
     @contextmanager
     def turn(self, *, wait: bool = False) -> Iterator[bool]:
-        """Run a block as the only relay. If another one is in its turn, `wait` or yield False.
+        """Run a block as the only relay, and yield whether this relay got the turn.
 
-        On PostgreSQL the block is a transaction. Its lock ends with it, which suits connection
-        poolers. SQLite's only lock would stop the application's writes, so it is not taken.
+        If another relay is in its turn, yield False at once, or with `wait`, wait for it.
+
+        On PostgreSQL the block is a transaction, and its advisory lock ends with it, which suits
+        connection poolers. SQLite's only lock would stop the application's writes, so none is
+        taken.
         """
         if not self._is_postgresql:
             yield True
@@ -230,7 +233,7 @@ class Table:
         self._sql("COMMIT")
 
     def stamp(self, batch: str, limit: int, held: Collection[str] = ()) -> None:
-        """Give up to `limit` of the oldest rows a batch id, unless some rows have one.
+        """Stamp up to `limit` of the oldest rows with a batch id, unless some row has one.
 
         The rows for the `held` topics are left to wait.
         """
@@ -245,7 +248,7 @@ class Table:
         return [Row(*row) for row in rows]
 
     def parked_before(self, row_id: int) -> list[Earlier]:
-        """Return the parked rows below an id that have a stamped row's message id."""
+        """Return the parked rows before row `row_id` that share a message id with a stamped row."""
         rows = self._sql(
             "SELECT id, verb, topic, message_id, key FROM chronos_outbox"  # noqa: S608
             f" WHERE id < ? AND error IS NOT NULL AND {_HAS_STAMPED} ORDER BY id",
@@ -292,7 +295,8 @@ class Table:
     def retry(self) -> int:
         """Let the parked rows wait again, and return their number.
 
-        Those for an event that the stamped batch has a row for stay: the relay puts them in order.
+        A row stays parked if the stamped batch has a row with the same message id, because the
+        relay is about to decide their order.
         """
         with self.turn(wait=True):
             parked = self.backlog().parked

@@ -44,7 +44,8 @@ class Command(BaseCommand):
     def run_from_argv(self, argv: list[str]) -> None:
         super().run_from_argv(argv)
         if self._runner is not None and self._runner.busy:
-            # Python would wait for the thread of an async task, which another worker now repeats.
+            # Exit at once. Python would otherwise wait for the thread of an unfinished async task,
+            # which another worker now repeats.
             sys.stdout.flush()
             logging.shutdown()
             os._exit(0)
@@ -121,7 +122,10 @@ class Command(BaseCommand):
 
 
 async def _run(worker: Worker, backend: ChronosBackend) -> None:
-    """Run a worker. The setup has reached a node, so one that is gone now is waited for."""
+    """Connect and run a worker.
+
+    The setup has already reached a node, so a failure to connect now is an outage, and is retried.
+    """
     config = backend.config
     async with AsyncExitStack() as stack:
         db = None
@@ -154,6 +158,7 @@ def _backend(alias: str) -> ChronosBackend:
 
 
 def _queues(backend: ChronosBackend, given: list[str] | str | None) -> list[str]:
+    """Return the queues to serve, given the values of `--queue-name`."""
     lists = [given] if isinstance(given, str) else given or ()  # `call_command` passes a str.
     names = {name.strip() for text in lists for name in text.split(",")}
     if backend.queues and (unknown := names - backend.queues - {"*"}):
@@ -161,7 +166,8 @@ def _queues(backend: ChronosBackend, given: list[str] | str | None) -> list[str]
             f"no queue {min(unknown)!r} in TASKS[{backend.alias!r}]['QUEUES'];"
             f" choose from {', '.join(sorted(backend.queues))}"
         )
-    if "*" in names:  # Without QUEUES, any name is allowed, so only the topics tell.
+    # Without QUEUES, any name is allowed, so the queues are found from the existing topics.
+    if "*" in names:
         names = set(backend.queues) or (names | backend.topics.queues() | {"default"}) - {"*"}
     return sorted(names or backend.queues or {"default"})
 
@@ -189,6 +195,7 @@ def _configure_logging(verbosity: int) -> None:
 
 @contextmanager
 def _stopped_by_signals(worker: Worker) -> Iterator[None]:
+    """Stop the worker on SIGTERM or SIGINT: with its grace period at first, then at once."""
     graces = iter([None])
 
     def stop(*_signal: object) -> None:
