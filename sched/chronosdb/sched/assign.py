@@ -40,7 +40,7 @@ def assign(
 
 
 def _shares(kept: Mapping[str, Sequence[int]], partitions: int) -> list[tuple[str, int]]:
-    """Return each member's partition count. The remainder goes to those that already hold most."""
+    """Return each member's partition count. The remainder goes to the members that hold most."""
     least, one_more = divmod(partitions, len(kept))
     by_holding = sorted(kept, key=lambda member: (-len(kept[member]), member))
     return [(member, least + (rank < one_more)) for rank, member in enumerate(by_holding)]

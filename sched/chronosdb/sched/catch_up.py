@@ -56,6 +56,7 @@ def latest(rule: Recurrence, after_ms: int, now_ms: int) -> int | None:
 
 
 def _wanted_after(rule: Recurrence, catch_up: CatchUp, done_ms: int, now_ms: int) -> int:
+    """Return the time after which the `catch_up` policy wants the occurrences published."""
     match catch_up:
         case "all":
             return done_ms

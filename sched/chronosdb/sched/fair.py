@@ -5,6 +5,10 @@ share one turn. Unlike in a keyed group, several events of a key can be leased a
 
 Keys may have limits. A key at its limit is *held*: it leaves the turns until one of its leases ends
 or its rate allows the next start, and costs nothing meanwhile. Events without a key have no limit.
+
+An event is *listed* while it is in its key's line (`key_lines.py`) or among its key's due retries.
+Once it is delivered, the queue remembers its key as its *owner*, so that a retry returns to the
+right key.
 """
 
 from __future__ import annotations
@@ -37,10 +41,10 @@ if TYPE_CHECKING:
 
 #: No more keys are read while this many wait for their turn.
 KEYS_MAX: Final = 65_536
-#: The same for the keys that have waiting events, including those that cannot have a turn.
+#: No more keys are read while this many have waiting events, including those that are held.
 LINES_MAX: Final = 262_144
-#: The most unfinished deliveries whose keys a queue without limits keeps. The retries of further
-#: ones share the turn of the events without a key.
+#: The most owners that a queue without limits remembers. The retries of any further events share
+#: the turn of the events without a key.
 OWNERS_MAX: Final = 262_144
 
 
@@ -51,8 +55,9 @@ def _do_nothing() -> None:
 class FairQueue(LookAheadQueue):
     """A queue that delivers one event of each key in turn, as far as the key's limits allow.
 
-    Its caller also passes the keys that `rereads_wanted` names to `add_rereads`. An event that is
-    acked or purged while it waits stays listed, and is skipped when it comes up. b"" is no key.
+    Besides serving `keys_wanted`, the caller must read the keys that `rereads_wanted` names, and
+    pass them to `add_rereads`. An event that is acked or purged while it waits stays listed, and is
+    skipped when its turn comes. The key b"" stands for the events without a key.
     """
 
     __slots__ = (
@@ -84,8 +89,9 @@ class FairQueue(LookAheadQueue):
         self.limiter: KeyLimiter | None = None
         self._retries.on_due = MethodType(FairQueue._list_retries, weakref.proxy(self))
         self._lines = KeyLines()
-        # A heap of each key's due retries, by attempt and position, so that one which keeps failing
-        # does not starve the others. Those that have ended are dropped when they come up.
+        # A heap of each key's due retries. They are ordered by attempt and then position, so that
+        # an event which keeps failing does not starve the others. Ended ones are dropped at the
+        # top.
         self._due: dict[bytes, list[int]] = {}
         # Invariant: a key with a listed event is in `_turns`, `_passed` or `_withheld_counts`, or is
         # held. `_passed` has the keys that missed their turn because only retries were delivered.
@@ -94,15 +100,18 @@ class FairQueue(LookAheadQueue):
         # The keys of the unsettled events that were delivered. Events without a key have no entry.
         self._owners: dict[int, bytes] = {}
         self._has_lost_owners = False
-        # The events whose leases were resumed, until their keys are read.
+        # Leased events whose keys are not known, as after a resumed lease. Nothing is delivered
+        # until those keys are read.
         self._unknown = NO_RUNS
-        # Turns are numbered, so that unused ones can be given back in their order.
+        # Turns are numbered, and `_turn_numbers` has the turn in which each event was delivered. If
+        # an event comes back unstarted, its key can thus get its old place back.
         self._last_turn = 0
         self._turn_numbers: dict[int, int] = {}
         # The number of the earliest turn that each key is owed.
         self._owed: dict[bytes, int] = {}
         self._must_reorder = False
-        # A key gets no turn while it has withheld events, which keeps its order and its limits.
+        # The number of withheld events of each key, and the key of each such event. A key gets no
+        # turn while it has any, which preserves its order and its limits.
         self._withheld_counts: dict[bytes, int] = {}
         self._withheld_owners: dict[int, bytes] = {}
 
@@ -128,7 +137,10 @@ class FairQueue(LookAheadQueue):
         )
 
     def begin(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> None:
-        """Charge events that a consumer asks to start to their keys, or else put them back."""
+        """Check events that a consumer asks to start against their keys' limits.
+
+        An event that may start is charged to its key. Any other loses its lease and is requeued.
+        """
         if self.limiter is not None:
             for position in self._unstarted(self.limiter, start, stop, member, attempt):
                 if self.limiter.may_start(position, now.monotonic_ms):
@@ -146,6 +158,7 @@ class FairQueue(LookAheadQueue):
     def _unstarted(
         self, limiter: KeyLimiter, start: int, stop: int, member: int, attempt: int
     ) -> list[int]:
+        """Return the events in `[start, stop)` that `member` holds and has not started yet."""
         return [
             position
             for position in sorted(within(limiter.unstarted, start, stop))
@@ -153,7 +166,10 @@ class FairQueue(LookAheadQueue):
         ]
 
     def _count_leases(self, start: int, stop: int) -> None:
-        """Count leases that `take` has not counted for their keys, once those are known."""
+        """Count the leases in `[start, stop)` for their keys, if `take` has not done so.
+
+        A lease whose key is not known is noted in `_unknown`, and counted once the key is read.
+        """
         for first, last, _ in self._leases.overlaps(start, stop):
             for position in range(first, last):
                 if (key := self._owners.get(position)) is None:
@@ -170,7 +186,11 @@ class FairQueue(LookAheadQueue):
     # ---- reading keys ------------------------------------------------------------------------
 
     def rereads_wanted(self, first: int, end: int) -> Run | None:
-        """Return the next events whose keys are needed again, among the stored `[first, end)`."""
+        """Return the next range of events whose keys to pass to `add_rereads`, or None.
+
+        The keys of leased events come first, and then those that refill a line. `[first, end)` are
+        the positions that the log has.
+        """
         self._unknown.remove(0, first)
         if (unknown := self._unknown.first()) is not None:
             start = unknown[0]
@@ -213,6 +233,7 @@ class FairQueue(LookAheadQueue):
             self._relist(positions)
 
     def _note_owner(self, start: int, stop: int, key: bytes) -> None:
+        """Remember the key of some delivered events, unless `OWNERS_MAX` forbids it."""
         if not key:
             return
         if self.limiter is None and len(self._owners) >= OWNERS_MAX:
@@ -250,6 +271,7 @@ class FairQueue(LookAheadQueue):
         super().end_withholding()
 
     def _note_withheld(self, start: int, keys: Sequence[bytes]) -> None:
+        """Count the withheld events from position `start` on for their `keys`."""
         counts = self._withheld_counts
         for key, same in groupby(keys):
             positions = range(start, start + len(list(same)))
@@ -261,6 +283,7 @@ class FairQueue(LookAheadQueue):
                     self._withheld_owners.update(dict.fromkeys(positions, key))
 
     def _forget(self, start: int, stop: int) -> None:
+        """Stop tracking events, and give a key its turn back if it has no withheld ones left."""
         super()._forget(start, stop)
         for position in within(self._withheld_owners, start, stop) if self._withheld_owners else ():
             key = self._owners[position] = self._withheld_owners.pop(position)
@@ -271,7 +294,10 @@ class FairQueue(LookAheadQueue):
                 self.wake()
 
     def _has_uncounted_leases(self) -> bool:
-        """Tell whether consumers may hold events whose keys are needed, and are not read yet."""
+        """Tell whether consumers may hold events whose keys have not been read yet.
+
+        Deliveries must wait for those keys, or else they could exceed a key's limits.
+        """
         if self._unknown.count:
             return True
         last = self.withheld.last() if self.limiter is not None else None
@@ -326,7 +352,7 @@ class FairQueue(LookAheadQueue):
     def has_work(self, end: int, now: Instant) -> bool:
         """Tell whether a key that is below its limits has a due retry or a new event."""
         if self._retries.count:
-            self._retries.has_due(end, now.wall_ms)  # Lists them.
+            self._retries.has_due(end, now.wall_ms)  # Lists the retries that have become due.
         if self.limiter is not None:
             self.limiter.end_sleeps(now.monotonic_ms)
         if self._departures or self._has_uncounted_leases():
@@ -341,7 +367,10 @@ class FairQueue(LookAheadQueue):
         return turn is not None and turn[1][0] < end
 
     def return_turns(self, positions: Iterable[int]) -> None:
-        """Give keys back the turns that they have used for events which no handler has started."""
+        """Give keys back the turns that they used for events which no handler has started.
+
+        The keys move to the front of the turns at the next `has_work`.
+        """
         for position in positions:
             key = self._owners.get(position, b"")
             number = self._turn_numbers.get(position, self._last_turn)
@@ -378,7 +407,12 @@ class FairQueue(LookAheadQueue):
                 self.limiter.forget(position, key)
 
     def _next_turn(self, monotonic_ms: int, retries_only: bool) -> tuple[bytes, Run] | None:
-        """Return the next key with its events, and drop the keys before it from the turns."""
+        """Return the key whose turn it is, with its next events, or None.
+
+        Keys before it that have nothing to send leave the turns. With `retries_only`, a key that
+        has only fresh events moves to `_passed`, and goes first when fresh events are delivered
+        again.
+        """
         while turns := self._turns if retries_only else self._passed or self._turns:
             key = next(iter(turns))
             if (run := self._next_of(key, monotonic_ms)) is not None:
@@ -400,6 +434,7 @@ class FairQueue(LookAheadQueue):
         return None
 
     def _first_retry(self, key: bytes) -> Run | None:
+        """Return a key's first due retry, after dropping the entries of retries that have ended."""
         due = self._due[key]
         while due:
             attempt, position = divmod(due[0], POSITION_MAX)
@@ -439,7 +474,10 @@ class FairQueue(LookAheadQueue):
             self._turns[key] = None
 
     def _relist(self, positions: Iterable[int]) -> None:
-        """List those of some events that wait again. The others follow once their keys are read."""
+        """List events that wait for delivery again, as due retries or as fresh events.
+
+        An event whose key is not known yet is skipped. It is listed when that key is read.
+        """
         for position in positions:
             if position >= self._scanned or (self._unknown.count and position in self._unknown):
                 continue
@@ -457,6 +495,7 @@ class FairQueue(LookAheadQueue):
         self._relist(rows["position"].tolist())
 
     def _put_back(self, piece: Piece, now_ms: int) -> None:
+        """Requeue events that no handler started, and give their keys the rate and turns back."""
         super()._put_back(piece, now_ms)
         positions = range(piece[0], piece[1])
         if self.limiter is not None:
@@ -467,5 +506,6 @@ class FairQueue(LookAheadQueue):
 
 
 def _shortened(keys: Sequence[bytes | None]) -> list[bytes]:
+    """Apply `shortened` to each key, once per distinct key. None becomes the empty key."""
     distinct = {key: shortened(key or b"") for key in set(keys)}
     return list(map(distinct.__getitem__, keys))

@@ -119,26 +119,30 @@ class GroupQueue:
         self.present: Collection[int] | None = None
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
-        #: The fresh and waiting events that a consumer may hold. Callers must not modify it.
+        #: Fresh and waiting events that are not delivered, because a consumer may still hold them
+        #: from before a restart. Callers must not modify it.
         self.withheld = NO_RUNS
         self._cursor = cursor
-        # Invariant: no position at or above this was attempted, except those in `_ahead`.
+        # Where the search for fresh events starts. Invariant: the fresh events are exactly the
+        # positions at or above this that are not in `_ahead`.
         self._fresh = cursor.low
-        # Invariant: exactly the positions at or above `_fresh` that are settled, acked, or were
-        # delivered before a restart or before `_fresh` moved back, and those that are withheld.
+        # The positions at or above `_fresh` that are not fresh. They are settled, acked or
+        # withheld, or were delivered before a restart or before `_fresh` moved back.
         self._ahead = cursor.above()
-        # Fresh positions below this were sent and returned, so an ack for them counts.
+        # Fresh positions below this may have been sent and returned, so an ack for them counts.
         self._returned_end = 0
         # Invariant: positions in `_acked`, `_parked`, `_leases` and `_retries` are unsettled and
         # disjoint, and together with the settled ones are all below `_fresh` and all of `_ahead`.
         self._acked = RunSet()
         self._parked = RunSet()
-        #: The positions that went from `_parked` to `_acked`, and perhaps further.
+        #: Events that were acked while parked, for `is_given_up`. Some may have been committed
+        #: since.
         self._unparked = NO_RUNS
-        #: The same invariant as for `_parked` holds.
+        #: The events that are set aside. The invariant for `_parked` holds for these too.
         self._aside = NO_RUNS
         self._leases = LeaseTable()
-        # While there are any, nothing is delivered, so that their events keep their order.
+        # Consumers that are gone, and whose leases have not all been ended yet. Nothing is
+        # delivered meanwhile, so that their events keep their order.
         self._departures: dict[int, _Departure] = {}
         saved = RetryTable(retries)
         saved.drop(0, cursor.low)
@@ -216,7 +220,7 @@ class GroupQueue:
         return fresh
 
     def waiting(self, start: int, stop: int) -> RunSet:
-        """Return the events numbered `[start, stop)` that wait for any attempt, unless withheld."""
+        """Return the events in `[start, stop)` that are fresh or await a retry, unless withheld."""
         runs = RunSet(self.untouched(start, stop))
         retries = self.next_retries(start, stop - start)
         runs.add_many(retries["position"][retries["position"] < stop])
@@ -241,8 +245,9 @@ class GroupQueue:
         self._retries.reschedule(rows)
 
     def withhold(self, positions: RunSet, due_by_ms: int) -> None:
-        """Keep some events from being delivered, except retries that are due after `due_by_ms`.
+        """Keep `positions` from being delivered, because consumers may still hold them.
 
+        Retries that are due after `due_by_ms` cannot have been delivered yet, and are not withheld.
         Call this before any other use of the queue.
         """
         self.withheld = RunSet()
@@ -264,8 +269,8 @@ class GroupQueue:
     ) -> None:
         """Restore a lease that a consumer reports on the fired events numbered `[start, stop)`.
 
-        This passes over events that have ended or wait for a later attempt, and those with another
-        lease, unless the reported one `replaces` that.
+        Events that have ended, or that wait for a later attempt than the lease's, are skipped. An
+        event that is already leased changes hands only if `replaces` returns True for its lease.
         """
         for first, last, held in self._leases.overlaps(start, stop):
             if replaces(held):
@@ -350,9 +355,9 @@ class GroupQueue:
             for unsettled in self._cursor.unsettled(*run):
                 acked += self._acked.add(*unsettled)
         if self._parked and (
-            found := [one for run in acked for one in self._parked.overlaps(*run)]
+            found := [part for run in acked for part in self._parked.overlaps(*run)]
         ):
-            kept = (one for run in self._unparked for one in self._acked.overlaps(*run))
+            kept = (part for run in self._unparked for part in self._acked.overlaps(*run))
             self._unparked = RunSet([*kept, *found])
         for run in acked:
             self._forget(*run)
@@ -369,14 +374,22 @@ class GroupQueue:
         self.suspects.clear(start, stop)
 
     def set_aside(self, start: int, stop: int) -> None:
-        """Treat the events numbered `[start, stop)` as ended, but leave them unsettled."""
+        """Stop delivering the events numbered `[start, stop)`, without settling them.
+
+        This is for events that have expired by a clock that is not trusted yet. They hold up no
+        other event, and are not counted as lag. The caller later acks them, or calls `revive`.
+        """
         self._aside = self._aside or RunSet()
         for run in self.ack(start, stop, stop):
             self._acked.remove(*run)
             self._aside.add(*run)
 
     def revive(self, saved: RetryTable, now_ms: int) -> None:
-        """Return all events that were set aside. `saved` has their earlier attempts."""
+        """Make all events that were set aside deliverable again.
+
+        `saved` holds the logged retries. An event that has one keeps its attempt number, and is due
+        now.
+        """
         aside, self._aside = self._aside, NO_RUNS
         positions = saved.rows()["position"].copy()
         for position in positions[aside.holds(positions)].tolist():
@@ -444,7 +457,11 @@ class GroupQueue:
         return failures
 
     def crash(self, member: int, now_ms: int, unit: float) -> list[Failure]:
-        """End the leases of a consumer that vanished. Only an event that ran alone has failed."""
+        """End the leases of a consumer that vanished, and return the failed deliveries.
+
+        Only an isolated event, which ran alone, counts as failed. The others are requeued, and may
+        become suspects; see `suspects.py`.
+        """
         failures: list[Failure] = []
         for run in self.suspects.isolated():  # First, so that this call returns all failures.
             for start, stop, lease in self._leases.overlaps(*run):
@@ -455,7 +472,7 @@ class GroupQueue:
     def abort(
         self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, unit: float
     ) -> list[Failure]:
-        """Treat the events numbered `[start, stop)` as having been running in a consumer crash."""
+        """Like `crash`, for only the events numbered `[start, stop)` of a consumer that remains."""
         pieces = self._leases.reclaim(start, stop, member, attempt)
         return [failure for piece in pieces for failure in self._crashed(piece, now_ms, unit)]
 
@@ -484,10 +501,10 @@ class GroupQueue:
         return self._leases.claim(start, stop, member, attempt, deadline_ms)
 
     def begin(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> None:
-        """Note that a consumer asks to start events. Only a key's rate can end their leases then."""
+        """Note that a consumer asks to start events. This is a hook for `FairQueue`'s limits."""
 
     def started(self, start: int, stop: int, member: int, attempt: int, monotonic_ms: int) -> None:
-        """Note that a consumer has started events without asking. Only a key's rate counts that."""
+        """Note that a consumer has started events without asking. Also a hook for `FairQueue`."""
 
     def watch_members(self, callback: Callable[[int], None] | None) -> None:
         """Have `callback` called with a consumer whenever one of its leases has ended."""
@@ -504,7 +521,7 @@ class GroupQueue:
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
     def allow_renewals(self, monotonic_ms: int) -> None:
-        """Give all leases time to be renewed, after a period in which none could be."""
+        """Give every lease at least half an ack timeout more, after renewals were impossible."""
         self._leases.postpone(monotonic_ms + self.policy.ack_timeout_ms // 2)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
@@ -553,7 +570,10 @@ class GroupQueue:
         return lease_ms if retry_ms is None else min(lease_ms, retry_ms)
 
     def has_work(self, end: int, now: Instant) -> bool:
-        """Tell whether a due retry or a new event is ready to be delivered."""
+        """Tell whether a due retry or a new event is ready to be delivered.
+
+        This also marks retries as due, after which `next_event_ms` no longer reports them.
+        """
         if self._retries.count and self._retries.has_due(end, now.wall_ms):
             return not self._departures
         return self._has_fresh(end) and not self.is_full and not self._departures
@@ -563,11 +583,13 @@ class GroupQueue:
         return self._cursor.lag(end) - self._aside.count
 
     def _has_fresh(self, end: int) -> bool:
+        """Tell whether any event below `end` awaits its first delivery."""
         return self._fresh < end and (
             not self._ahead.count or self._ahead.next_gap(self._fresh, end) is not None
         )
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
+        """Return the first `limit` fresh events below `end`, and move `_fresh` past them."""
         if not self._ahead.count and (stop := min(end, self._fresh + limit)) > self._fresh:
             start, self._fresh = self._fresh, stop
             return [(start, stop)]
@@ -616,7 +638,10 @@ class GroupQueue:
             self._ahead.add(max(start, self._fresh), stop)
 
     def _depart(self, member: int, now_ms: int, unit: float) -> tuple[list[Piece], list[Failure]]:
-        """End the next leases of a consumer that is gone; return them and the failed deliveries."""
+        """End up to `RELEASE_STEP` more leases of a consumer that is gone.
+
+        Return the ended leases and the failed deliveries. `expire` continues with any that remain.
+        """
         crashed, start = self._departures[member]
         ended = self._leases.release(member, start, RELEASE_STEP)
         if self._leases.in_flight(member):
@@ -647,7 +672,7 @@ class GroupQueue:
         return failures
 
     def _returned(self, piece: Piece, now_ms: int, *, started: bool) -> None:
-        """Requeue the events of a lease that its consumer gave up."""
+        """Requeue a lease's events that were given up. Started ones get a new attempt number."""
         if started:
             self._take_back(piece, now_ms)
         else:

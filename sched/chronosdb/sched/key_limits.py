@@ -1,7 +1,12 @@
-"""What each key of a fair group has used of its limits: its leases, and its rate.
+"""Tracks each key of a fair group against its limits: a concurrency and a rate.
 
 A rate counts starts, and not deliveries. Until an event starts, it only *reserves* a start, so that
-its key is sent no more than could start at once. An event that is never started has used nothing.
+its key is sent no more events than could start at once. An event that is never started has used
+none of the rate.
+
+If a busy consumer leaves an event in its buffer, the event can be *waived*. It then no longer
+counts for its key, so the key's other events go on, but it needs free room in the limits to start.
+
 All times here are on the monotonic clock.
 """
 
@@ -30,28 +35,32 @@ class KeyLimits(NamedTuple):
 
 
 class KeyLimiter:
-    """Holds the keys that are at their limits, and calls `on_free` with each one that may not be."""
+    """Counts each key's leases and starts, and remembers the keys that are *held* at a limit.
+
+    `on_free` is called with a held key when that may be below its limits again.
+    """
 
     def __init__(self, on_free: Callable[[bytes], None]) -> None:
         self.limits = KeyLimits()
         self.pacer = Pacer()
         #: The keys that were found to be at a limit, as an ordered set.
         self.held: dict[bytes, None] = {}
-        #: The leased events that have not started, and whether each still has its reservation.
+        #: The leased events that have not started. The value is False if the event was waived.
         self.unstarted: dict[int, bool] = {}
-        #: Refuses all claims until the next delivery, because the next leader would not know of them.
+        #: Set when the keys' rates have been logged for the next leader, which would not know of
+        #: later starts. All claims are then refused, until this leader delivers again.
         self.is_handed_over = False
         self._on_free = on_free
         # The keys of the leased events.
         self._keys: dict[int, bytes] = {}
-        # Invariant: these count each key's leases and reservations, except waived ones, and have no zeros.
+        # Each key's leases and reservations, without the waived ones. Invariant: no count is zero.
         self._leases: dict[bytes, int] = {}
         self._reservations: dict[bytes, int] = {}
         # The unsettled event with which each key last started. Only that start can be refunded.
         self._last_started: dict[bytes, int] = {}
 
     def set_limits(self, limits: KeyLimits) -> None:
-        """Change the limits, and free all keys so that they are judged anew."""
+        """Change the limits, and free all held keys so that they are checked again."""
         self.limits = limits
         self.pacer.set_rate(limits.rate)
         for key in list(self.held):
@@ -64,7 +73,7 @@ class KeyLimiter:
         )
 
     def hold(self, key: bytes, now_ms: int) -> None:
-        """Hold a key that may not be sent an event now."""
+        """Mark a key as held. If waiting is enough to satisfy its rate, set a timer to free it."""
         self.held[key] = None
         self.pacer.sleep(key, now_ms, self._reservations.get(key, 0))
 
@@ -94,7 +103,7 @@ class KeyLimiter:
         return has_slot and not self.is_handed_over and self.pacer.allows(key, now_ms)
 
     def start(self, position: int, now_ms: int) -> None:
-        """Charge an unstarted event to its key's rate."""
+        """Charge an event's start to its key's rate. A waived event counts as a lease again."""
         key = self._keys[position]
         if not self.unstarted[position]:
             _add(self._leases, key, 1)
@@ -103,18 +112,21 @@ class KeyLimiter:
         self._end_reservation(position, key)
 
     def refund(self, position: int, key: bytes) -> None:
-        """Undo `start` for an event that has come back unhandled, unless its key has started since."""
+        """Undo `start` for an event that came back unhandled, if it was its key's last start."""
         if self._last_started.get(key) == position:
             del self._last_started[key]
             self.pacer.refund(key)
 
     def forget(self, position: int, key: bytes) -> None:
-        """Make an event's start final."""
+        """Make an event's start final, so that `refund` no longer undoes it."""
         if self._last_started.get(key) == position:
             del self._last_started[key]
 
     def waive(self, positions: Iterable[int]) -> None:
-        """Let their keys go on without some events, which then start only within the limits."""
+        """Stop counting some unstarted events for their keys, so that those keys can go on.
+
+        The events keep their leases, but `may_start` then needs a free slot for each.
+        """
         for position in positions:
             if self.unstarted.get(position):
                 _add(self._leases, self._keys[position], -1)
@@ -130,10 +142,12 @@ class KeyLimiter:
             self._end_reservation(position, key)
 
     def _has_slot(self, key: bytes) -> bool:
+        """Tell whether a key has fewer leases than its concurrency limit."""
         limit = self.limits.concurrency
         return limit is None or self._leases.get(key, 0) < limit
 
     def _end_reservation(self, position: int, key: bytes) -> None:
+        """Drop an event's reservation, if it has one, and free its key for another check."""
         if self.unstarted.pop(position, False):
             _add(self._reservations, key, -1)
         self._free(key)
@@ -145,5 +159,6 @@ class KeyLimiter:
 
 
 def _add(counts: dict[bytes, int], key: bytes, change: int) -> None:
+    """Change a key's count, and remove the entry if it becomes zero."""
     if count := counts.pop(key, 0) + change:
         counts[key] = count

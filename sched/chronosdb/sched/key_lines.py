@@ -1,7 +1,9 @@
-"""The events that wait for their first delivery, by key, in memory that no backlog can fill.
+"""The events of a fair group that wait for their first delivery, by key, in bounded memory.
 
-A key's *line* lists only its first runs of consecutive positions. Of the rest, its *tail*, just the
-range is kept, and is read again when the line runs low. Keys whose tails overlap share those reads.
+A key's *line* lists only its first runs of consecutive positions. For the rest of its events, the
+*tail*, only the range of positions in which they lie is kept. When the line runs low, it is
+*refilled*: the keys in that range are read from the log again. Keys whose tails overlap share those
+reads.
 """
 
 from __future__ import annotations
@@ -18,7 +20,8 @@ if TYPE_CHECKING:
 
     from chronosdb.sched.runs import Run, RunSet
 
-#: The lines share this many runs equally, within the bounds for one line.
+#: All lines together list about `LISTED` runs. Each gets an equal part, but at least `_LINE_MIN`
+#: and at most `LINE_MAX`.
 LISTED: Final = 524_288
 LINE_MAX: Final = 8192
 _LINE_MIN: Final = 4
@@ -56,7 +59,11 @@ class _Line:
 
 
 class KeyLines:
-    """The lines of one queue. An event that has ended stays listed until it comes up."""
+    """The lines of all keys of one queue.
+
+    An event that has ended is not searched for. It stays listed until it reaches the front of its
+    line.
+    """
 
     __slots__ = ("_lines", "_reads", "_refills", "_wanted")
 
@@ -72,11 +79,11 @@ class KeyLines:
 
     @property
     def refills(self) -> int:
-        """The number of places at which keys must be read again."""
+        """The number of positions from which keys must be read again."""
         return len(self._refills)
 
     def extend(self, start: int, keys: Sequence[bytes]) -> None:
-        """Add consecutive events, which follow all earlier ones."""
+        """Add the events from `start` on, given their keys. They follow all earlier events."""
         nbytes = self._line_bytes()
         for key, same in groupby(keys):
             stop = start + len(list(same))
@@ -92,13 +99,17 @@ class KeyLines:
             start = stop
 
     def put_back(self, key: bytes, position: int) -> None:
-        """List an event again, in its place."""
+        """List an event again in position order, unless it lies in the key's tail."""
         line = self._lines.setdefault(key, _Line())
         if not line.start <= position < line.stop:
             line.insert(position)
 
     def first(self, key: bytes, taken: RunSet) -> Run | None:
-        """Return a key's first listed events that are not `taken`, and drop the runs before them."""
+        """Return a key's first run of listed events that are not `taken`, or None.
+
+        The runs before it are dropped. If the line is running low and has a tail, this asks for a
+        refill.
+        """
         if (line := self._lines.get(key)) is None:
             return None
         runs = line.runs
@@ -114,17 +125,23 @@ class KeyLines:
         return gap
 
     def wanted(self) -> int | None:
-        """Return the position from which `refill` needs keys. It stays the same until then."""
+        """Return the position from which to read keys for `refill`, or None if no line needs any.
+
+        The result stays the same until `refill` is called.
+        """
         if self._wanted is None and self._refills:
             self._reads += 1
-            # The lowest catches up and merges with the others. The oldest must not wait for that.
+            # Alternate between the lowest position, so that overlapping reads merge, and the oldest
+            # request, so that no key starves.
             self._wanted = min(self._refills) if self._reads % 2 else next(iter(self._refills))
         return self._wanted
 
     def refill(self, start: int, keys: Sequence[bytes], end: int, taken: RunSet) -> list[bytes]:
-        """List events of the tails that are not `taken`; return the keys whose lines have changed.
+        """Move events from the tails into their lines, and return the keys whose lines changed.
 
-        No event waits between `wanted` and `start`, and no tail reaches beyond `end`.
+        `keys` are those of the events from `start` on. The caller may skip ahead from `wanted` to
+        `start` only if no event waits in between. No tail reaches beyond `end`. Events that are
+        `taken` are not listed.
         """
         assert self._wanted is not None
         refilling = self._refills.pop(self._wanted)
@@ -145,7 +162,11 @@ class KeyLines:
     def _list(
         self, start: int, keys: Sequence[bytes], refilling: set[bytes], taken: RunSet
     ) -> list[bytes]:
-        """Extend the `refilling` lines. Those that are done leave, and others join at their tails."""
+        """Add the events that were read to the lines in `refilling`; return the keys that changed.
+
+        A key leaves that set when its line is full or its tail is used up. Another key joins the
+        set if the read passes the start of its tail.
+        """
         changed: dict[bytes, None] = {}
         nbytes = self._line_bytes()
         for position, key in enumerate(keys, start):
@@ -168,4 +189,5 @@ class KeyLines:
         return list(changed)
 
     def _line_bytes(self) -> int:
+        """Return the size limit of one line, which falls as the number of keys grows."""
         return _RUN.size * min(LINE_MAX, max(_LINE_MIN, LISTED // (len(self._lines) + 1)))

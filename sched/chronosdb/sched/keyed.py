@@ -54,11 +54,12 @@ class KeyedQueue(LookAheadQueue):
         self._blocked = 0
         # The fresh positions that may be delivered.
         self._ready = RunSet()
-        # The positions that would have become ready if they were not withheld.
+        # The withheld positions that become ready when the withholding ends.
         self._unblocked = RunSet()
         # Positions that one member acked late while another still holds a lease on them.
         self._duplicates: set[int] = set()
-        # When unsettled events expire. Their retries come up then at the latest, to free their keys.
+        # The expiry times of unsettled events. A retry is due by then at the latest, so that an
+        # expired event does not block its key for the rest of its backoff.
         self._expiries: dict[int, int] = {}
 
     @property
@@ -80,8 +81,9 @@ class KeyedQueue(LookAheadQueue):
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
         """Record an ack. If it comes from the consumer `member`, others keep their leases.
 
-        A late ack finds its event redelivered. The key stays blocked until that delivery ends too,
-        because it could otherwise be handled after the key's next event.
+        A late ack can find its event redelivered to another consumer. That delivery is a
+        *duplicate*. The key stays blocked until it ends too, because it could otherwise be handled
+        after the key's next event.
         """
         leases = self._leases.overlaps(start, stop)
         for position in within(self._duplicates, start, stop):
@@ -108,13 +110,15 @@ class KeyedQueue(LookAheadQueue):
             self._unblock(*run)
 
     def _forget_waiting(self) -> None:
-        # An event that has overtaken a revived one stays the head, so that the two cannot overlap.
+        # A head that was already delivered stays the head, even if an earlier event of its key is
+        # revived. Otherwise the two could run at the same time.
         self._heads = {at: key for at, key in self._heads.items() if at in self._ahead}
         self._behind = {key: bytearray() for key in self._heads.values()}
         self._blocked = 0
         self._ready = RunSet()
 
     def _unblock(self, start: int, stop: int) -> None:
+        """Advance the keys whose heads in `[start, stop)` have ended, unless a duplicate runs."""
         for position in within(self._expiries, start, stop) if self._expiries else ():
             del self._expiries[position]
         for position in within(self._heads, start, stop):
@@ -139,6 +143,7 @@ class KeyedQueue(LookAheadQueue):
                     self._add(position, keys[position - start])
 
     def _add(self, position: int, key: bytes | None) -> None:
+        """Queue an event behind its key's head. With no head or no key, it is deliverable now."""
         if key is not None:
             key = shortened(key)
             if key in self._behind:
@@ -164,13 +169,17 @@ class KeyedQueue(LookAheadQueue):
         del self._behind[key]
 
     def _offer(self, position: int) -> None:
+        """Make an event that no other blocks ready, unless it was delivered or is withheld."""
         if position not in self._ahead:
             self._ready.add(position, position + 1)
         elif position in self.withheld:
             self._unblocked.add(position, position + 1)
 
     def _end_duplicate(self, piece: Piece) -> bool:
-        """If an ended lease was on an acked event, unblock the event's key and return True."""
+        """Return whether an ended lease was a duplicate, whose event must not be requeued.
+
+        If so, and the event's ack is committed, its key is unblocked.
+        """
         position = piece[0]
         if position not in self._duplicates:
             return False
@@ -224,5 +233,6 @@ class KeyedQueue(LookAheadQueue):
         return failures
 
     def _retry_by_expiry(self, piece: Piece) -> None:
+        """Make the retries of an ended lease due no later than their events expire."""
         for position in within(self._expiries, *piece[:2]):
             self._retries.hasten(position, self._expiries[position])

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 #: Ending a lease takes about as long as failing this many of its events.
 _LEASE_COST: Final = 16
-#: The ended leases that a member's list may always have.
+#: A member's list in `_granted` is cleaned once it has this many entries, plus four per held event.
 _STALE_RUNS: Final = 64
-#: If a member has fewer than one lease in this many, finding them beats a scan of all.
+#: If a member has less than 1/`_SPARSE` of the leases, looking its own up beats scanning them all.
 _SPARSE: Final = 16
 
 
@@ -53,6 +53,7 @@ class Lease(NamedTuple):
     stage: Stage = Stage.STARTED
 
 
+#: `(start, stop, lease)`: one lease on the events numbered `[start, stop)`.
 Piece: TypeAlias = tuple[int, int, Lease]
 
 
@@ -84,15 +85,17 @@ class LeaseTable:
     )
 
     def __init__(self) -> None:
-        #: Called when a lease ends, however that is: with its member, and then with its range.
-        #: Other partitions that wait for the member thus get their turn before this one.
+        #: Both are called whenever a lease ends: first `on_member_freed` with its member, and then
+        #: `on_end` with its range. In that order, other partitions that wait for the member get
+        #: their turns before this one.
         self.on_member_freed: Callable[[int], None] | None = None
         self.on_end: Callable[[int, int], None] | None = None
         # Invariant: runs are disjoint: no position ever has two holders.
         self._leases: RunMap[Lease] = RunMap()
         # Invariant: positions held by each member, no zeros.
         self._in_flight: dict[int, int] = {}
-        # Invariant: for each of these members, runs that cover its leases, and possibly others.
+        # Invariant: for each member with leases, runs that cover its leases, and possibly ended
+        # ones.
         self._granted: dict[int, list[Run]] = {}
         #: The number of leased events.
         self.count = 0
@@ -229,13 +232,16 @@ class LeaseTable:
         return self._in_flight.get(member, 0)
 
     def _drop_stale_runs(self, member: int) -> None:
-        """Leave exactly one run for each of a member's leases, in order."""
+        """Rebuild a member's list in `_granted`, with exactly one run for each lease, in order."""
         pieces = (
-            one for run in RunSet(self._granted[member]) for one in self._leases.overlaps(*run)
+            leased
+            for run in RunSet(self._granted[member])
+            for leased in self._leases.overlaps(*run)
         )
         self._granted[member] = [piece[:2] for piece in pieces if piece[2].member == member]
 
     def _held(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
+        """Return the leases in `[start, stop)` that `member` holds for this attempt."""
         return [
             piece
             for piece in self._leases.overlaps(start, stop)
@@ -243,13 +249,14 @@ class LeaseTable:
         ]
 
     def _advance(self, piece: Piece, deadline_ms: int, stage: Stage) -> None:
+        """Set a lease's stage, and move its deadline to `deadline_ms` if that is later."""
         lease = piece[2]
         advanced = lease._replace(deadline_ms=max(lease.deadline_ms, deadline_ms), stage=stage)
         if advanced != lease:
             self._replace(piece, advanced)
 
     def _replace(self, piece: Piece, lease: Lease) -> None:
-        """Change the terms of a lease, which does not end it."""
+        """Change a lease's deadline or stage, without the callbacks for an ended lease."""
         start, stop, _ = piece
         self._leases.cut(start, stop)
         self._uncount(*piece, has_ended=False)
@@ -260,6 +267,7 @@ class LeaseTable:
         self._uncount(*piece)
 
     def _uncount(self, start: int, stop: int, lease: Lease, *, has_ended: bool = True) -> None:
+        """Update the counts and the deadline index for a lease that was cut out of `_leases`."""
         left = self._in_flight[lease.member] - (stop - start)
         self.count -= stop - start
         if left:

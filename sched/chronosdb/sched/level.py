@@ -210,6 +210,7 @@ class Level:
         return tails + sum(ring.nbytes for ring in self._rings.values())
 
     def _empty_tail(self, slot: int) -> None:
+        """Move a slot's tail into the slot's nested ring, creating that ring if necessary."""
         ring = self._rings.get(slot)
         if ring is None:
             tail_max = self._tail_bytes_max // TIMER_BYTES

@@ -45,10 +45,11 @@ def instants(
 
 
 def _earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
-    """Return a local time no later than any that means an instant after `instant_ms`.
+    """Return the local time from which to search for the instants after `instant_ms`.
 
-    A clock change reorders local times for its own length before and after it. This assumes that no
-    change exceeds a day, and that no two changes fall within two days.
+    Near a clock change, an earlier local time can mean a later instant, so the search starts early
+    by the length of the change. This assumes that no change exceeds a day, and that no two changes
+    fall within two days.
     """
     utc = _EPOCH + dt.timedelta(seconds=instant_ms // 1000)
     change = abs(_offset(utc + _DAY, zone) - _offset(utc - _DAY, zone))
@@ -58,7 +59,11 @@ def _earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
 def _outside_gaps(
     matches: Matches, local_times: Iterator[dt.datetime], zone: ZoneInfo
 ) -> Iterator[dt.datetime]:
-    """Jump over each gap in one step, and end if only gaps match for `_SEARCH_YEARS`."""
+    """Yield the matching local times that are not in a gap.
+
+    A match in a gap restarts the search at the gap's end. The search ends if only times in gaps
+    match for `_SEARCH_YEARS`.
+    """
     since_year = None
     while (local := next(local_times, None)) is not None:
         if gap_s := _gap_s(local, zone):
@@ -77,6 +82,7 @@ def _gap_s(local: dt.datetime, zone: ZoneInfo) -> int:
 
 
 def _gap_end(local: dt.datetime, gap_s: int, zone: ZoneInfo) -> dt.datetime:
+    """Return the first local time after the gap of `gap_s` seconds that contains `local`."""
     seconds = bisect_left(range(gap_s), True, key=lambda s: not _gap_s(local + s * _SECOND, zone))
     return local + seconds * _SECOND
 
@@ -84,8 +90,9 @@ def _gap_end(local: dt.datetime, gap_s: int, zone: ZoneInfo) -> dt.datetime:
 def _ordered(
     local_times: Iterable[dt.datetime], zone: ZoneInfo, gap: Gap, fold: Fold
 ) -> Iterator[int | None]:
-    # Around a clock change the order of local times is not that of their instants: an instant waits
-    # until no later local time can come before it.
+    """Convert ascending local times to ascending instants. Yield None after each local time."""
+    # Around a clock change, local times are not in the order of their instants. So each instant
+    # waits in this heap until no later local time can mean an earlier instant.
     waiting: list[int] = []
     for local in local_times:
         # PEP 495: fold=0 reads a local time by the offset before a change, fold=1 by the one after.
@@ -100,6 +107,11 @@ def _ordered(
 
 
 def _chosen(before: int, after: int, gap: Gap, fold: Fold) -> tuple[int, ...]:
+    """Return the instants that a local time means under the `gap` and `fold` policies.
+
+    `before` and `after` are its instants by the UTC offsets before and after a clock change. They
+    are equal for an ordinary time.
+    """
     if before == after:
         return (before,)
     if before > after:  # in the gap

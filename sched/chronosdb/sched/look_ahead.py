@@ -27,9 +27,11 @@ _KEY_BYTES: Final = 16
 
 
 class LookAheadQueue(GroupQueue, ABC):
-    """A `GroupQueue` whose caller passes the keys that `keys_wanted` names to `add_keys`.
+    """A `GroupQueue` that must know an event's key before it can deliver the event.
 
-    `_fresh` stays put, so `_ahead` has every position that was taken or settled.
+    The queue does no I/O. Its caller asks `keys_wanted` which events to read, and passes their keys
+    to `add_keys`. Events are delivered out of position order, so `_fresh` does not advance, and
+    `_ahead` holds every position that was taken or settled.
     """
 
     __slots__ = ("_scanned",)
@@ -42,11 +44,14 @@ class LookAheadQueue(GroupQueue, ABC):
         self._scanned = cursor.low
 
     def is_exhausted(self, end: int) -> bool:
-        """Tell whether the memory limit hides some of the events below `end` from the queue."""
+        """Tell whether the memory limit keeps the queue from reading all keys below `end`."""
         return not self._room() and self._cursor.next_unsettled(self._scanned) < end
 
     def keys_wanted(self, first: int, end: int) -> Run | None:
-        """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
+        """Return the next range of events whose keys to pass to `add_keys`, or None.
+
+        `[first, end)` are the positions that the log has.
+        """
         if not (room := self._room()):
             return None
         start = self._cursor.next_unsettled(max(first, self._scanned))
@@ -59,14 +64,15 @@ class LookAheadQueue(GroupQueue, ABC):
             self._add_run(first, keys[first - start : last - start])
 
     def add_expiries(self, expiries: Mapping[int, int]) -> None:
-        """Record when some of the events that `add_keys` was just given expire, if that matters."""
+        """Record expiry times for events just passed to `add_keys`. Only `KeyedQueue` uses them."""
 
     def revive(self, saved: RetryTable, now_ms: int) -> None:
-        """Return all events that were set aside, by reading the keys anew."""
+        """Make the events that were set aside deliverable again, which needs all keys read anew."""
         self._read_anew()
         super().revive(saved, now_ms)
 
     def _read_anew(self) -> None:
+        """Forget the keys of the waiting events, so that they are read again from the cursor on."""
         self._scanned = self._cursor.low
         self._forget_waiting()
 

@@ -22,21 +22,24 @@ _EPSILON_MS: Final = 1e-4
 
 
 class Pacer:
-    """Spaces the starts of each key evenly. Only a key that was put to sleep has a timer.
+    """Enforces a rate per key, by keeping each key's starts one interval apart.
 
-    A key saves up its rate for BURST_MS, so that late timers cost it none.
+    A key can save up unused rate for `BURST_MS`, so that a late timer does not lower its rate. Only
+    a key that was put to `sleep` has a timer.
     """
 
     __slots__ = ("_asleep", "_interval_ms", "_last_ms", "_shift_ms", "_timers")
 
     def __init__(self) -> None:
         self._interval_ms = 0.0
-        # When each key's last start was due, in the order of those starts.
+        # The time at which each key's last start was due, which may be before it happened. The key
+        # that started longest ago comes first.
         self._last_ms: OrderedDict[bytes, float] = OrderedDict()
         # Invariant: the heap has an entry for each item of `_asleep`, and possibly outdated ones.
         self._timers: list[tuple[float, bytes]] = []
         self._asleep: dict[bytes, float] = {}
-        # Turns the clock's time into that of these tables, which is small, so floats are precise.
+        # Added to the clock's time to get the times in these tables. Those are thus small numbers,
+        # which floats represent precisely.
         self._shift_ms = 0
 
     def set_rate(self, rate: float | None) -> None:
@@ -48,19 +51,20 @@ class Pacer:
             self._last_ms.clear()
 
     def allows(self, key: bytes, now_ms: int, reserved: int = 0) -> bool:
-        """Tell whether a key may start an event now, besides those that it has `reserved`."""
+        """Tell whether a key may start an event now, in addition to `reserved` other starts."""
         now_ms += self._shift_ms
         return self._due_ms(key, now_ms) + reserved * self._interval_ms <= now_ms + _EPSILON_MS
 
     def spend(self, key: bytes, now_ms: int) -> None:
-        """Record a start."""
+        """Record that a key starts an event."""
         if not self._interval_ms:
             return
         self._rebase(now_ms)
         now_ms += self._shift_ms
         self._last_ms[key] = self._due_ms(key, now_ms)
         self._last_ms.move_to_end(key)
-        for _ in range(2):  # More than a start adds, so that idle keys are forgotten.
+        # A start adds at most one key, so dropping up to two lets the table shrink as keys go idle.
+        for _ in range(2):
             next_ms = next(iter(self._last_ms.values())) + self._interval_ms
             if next_ms < now_ms - BURST_MS or len(self._last_ms) > PACED_MAX:
                 self._last_ms.popitem(last=False)
@@ -71,7 +75,11 @@ class Pacer:
             self._last_ms[key] -= self._interval_ms
 
     def sleep(self, key: bytes, now_ms: int, reserved: int) -> None:
-        """Have `woken` return a key once `allows` is true for it, if waiting alone can do that."""
+        """Set a timer, so that `woken` returns the key once `allows` is true for it.
+
+        No timer is set if the key is allowed already, or has reserved more starts than it can save
+        up. Waiting would not help then: a reservation must end first.
+        """
         reserved_ms = reserved * self._interval_ms
         if reserved_ms > BURST_MS or self.allows(key, now_ms, reserved):
             return
@@ -81,7 +89,7 @@ class Pacer:
             heapq.heappush(self._timers, (wake_ms, key))
 
     def woken(self, now_ms: int) -> list[bytes]:
-        """Return the next keys whose sleep is over."""
+        """Return the keys whose sleep is over, at most `_WAKE_STEP` at a time."""
         keys: list[bytes] = []
         timers = self._timers
         while timers and timers[0][0] <= now_ms + self._shift_ms and len(keys) < _WAKE_STEP:
@@ -96,19 +104,22 @@ class Pacer:
         return math.ceil(self._timers[0][0]) - self._shift_ms if self._timers else None
 
     def last_starts(self, now_ms: int, limit: int) -> list[tuple[bytes, int]]:
-        """Return up to `limit` keys that have to wait, with their last starts. The latest is last."""
+        """Return up to `limit` keys that must still wait, with their last starts, oldest first."""
         latest = islice(reversed(self._last_ms.items()), limit)
         starts = [(key, math.ceil(last_ms) - self._shift_ms) for key, last_ms in latest]
         return [start for start in reversed(starts) if start[1] + self._interval_ms > now_ms]
 
     def restore(self, starts: Iterable[tuple[bytes, int]], now_ms: int) -> None:
-        """Take over the `last_starts` of another leader, whose clock may have been ahead."""
+        """Take over another leader's `last_starts`. A time in the future counts as now."""
         self._rebase(now_ms)
         for key, last_ms in starts:
             self._last_ms.setdefault(key, min(last_ms, now_ms) + self._shift_ms)
 
     def _due_ms(self, key: bytes, now_ms: int) -> float:
-        """Return since when, or from when on, a key may start. Both times are those of the tables."""
+        """Return the time at which a key's next start is due, at most `BURST_MS` in the past.
+
+        Both `now_ms` and the result include `_shift_ms`.
+        """
         interval_ms = self._interval_ms
         due_ms = self._last_ms.get(key, -math.inf) + interval_ms
         if interval_ms and due_ms < now_ms - BURST_MS:
@@ -116,5 +127,6 @@ class Pacer:
         return due_ms
 
     def _rebase(self, now_ms: int) -> None:
+        """If the tables are empty, make `now_ms` their time zero."""
         if not self._last_ms and not self._timers:
             self._shift_ms = -now_ms

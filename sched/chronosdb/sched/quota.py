@@ -1,8 +1,9 @@
 """The division of one group's rate and concurrency limits between the nodes that deliver to it.
 
-A delivery takes a *token* for good, and a *slot* until its lease ends. Each node reports its
-`Demand` to the one `Quota`, and gets a `Share`. It uses no share while it waits for the next, so
-the `Quota` knows the most leases that every node can have.
+A delivery uses up a *token* of the rate, and occupies a *slot* of the concurrency until its lease
+ends. Each node reports its `Demand` to the group's one `Quota`, and gets a `Share`. A node uses no
+share while it waits for the next, so the `Quota` always knows the most leases that each node can
+have.
 """
 
 from __future__ import annotations
@@ -17,8 +18,8 @@ UNLIMITED: Final = 2**62
 SHARE_MS: Final = 1000
 #: Unused rate is saved up for this long, so that late timers do not lower it.
 BURST_MS: Final = 100
-#: When a node asks again: at the earliest; while it waits for others; while it holds anything; and
-#: at the latest.
+#: How long a node waits before it asks again: at least `_SOON_MS`; `_WAITING_MS` if it waits for
+#: other nodes; `_HOLDING_MS` if it holds leases or tokens; and at most `_LATEST_MS`.
 _SOON_MS: Final = 10
 _WAITING_MS: Final = 50
 _HOLDING_MS: Final = 250
@@ -48,12 +49,15 @@ class Share(NamedTuple):
     slots: int = 0
     tokens: int = 0
     renew_ms: int = _HOLDING_MS
-    #: With no more slots than this, the node need not report at once when leases end.
+    #: The slots that the node may keep in advance. If it has no more than these, it need not report
+    #: at once when leases end.
     spare: int = 0
 
 
 @dataclass(slots=True)
 class _Node:
+    """A node's latest request, the share that it got, and when the `Quota` forgets it."""
+
     number: int
     demand: Demand
     share: Share
@@ -64,7 +68,7 @@ class Quota:
     """One group's token bucket and slots. Times come from a monotonic clock."""
 
     def __init__(self, now_ms: float, opens_ms: float) -> None:
-        """Grant nothing before `opens_ms`, while the nodes report what they hold from before."""
+        """Grant nothing before `opens_ms`, so that nodes can first report their existing leases."""
         #: The number of nodes that lead partitions of the topic. May be changed at any time.
         self.leaders = 1
         self._opens_ms = opens_ms
@@ -74,8 +78,14 @@ class Quota:
         self._nodes: dict[str, _Node] = {}
 
     def ask(self, name: str, number: int, demand: Demand, limits: Limits, now_ms: float) -> Share:
-        """Replace a node's share. A request that a higher `number` has overtaken gets nothing."""
-        self._nodes = {key: one for key, one in self._nodes.items() if now_ms < one.expires_ms}
+        """Record the demand of the node `name`, and return a share that replaces its last one.
+
+        `number` rises with each of the node's requests. A request that arrives after a later one is
+        ignored, and gets an empty share.
+        """
+        self._nodes = {
+            key: known for key, known in self._nodes.items() if now_ms < known.expires_ms
+        }
         if name in self._nodes and number < self._nodes[name].number:
             return Share()
         self._nodes[name] = node = _Node(number, demand, Share(), now_ms + _OVERDUE_MS)
@@ -101,21 +111,31 @@ class Quota:
         return node.share
 
     def _slots(self, node: _Node, limit: int) -> tuple[int, int, int]:
-        """Return a node's fair share of the free slots, when to ask again, and its spare slots."""
+        """Return a node's slots, the time after which it should ask again, and its spare slots.
+
+        The limit is divided equally, except that no node gets more than it needs. A node's part is
+        granted only as far as the other nodes neither use those slots nor may use them.
+        """
         fair = 0
         left = limit
-        needs = {name: one.demand.leased + one.demand.wanted for name, one in self._nodes.items()}
+        needs = {
+            name: other.demand.leased + other.demand.wanted for name, other in self._nodes.items()
+        }
         level = _water_level([*needs.values()], limit)
         left -= sum(min(need, level) for need in needs.values())
-        # Moving a slot leaves it idle for a moment, so the remainder moves only if a node has none.
+        # Hand out the remainder of the division. Moving a slot leaves it idle for a moment, so the
+        # same nodes get the remainder each time, unless there are too few slots for all. Then it
+        # rotates.
         for name in sorted(needs) if level else needs:
             need = needs[name]
             extra = int(need > level and left > 0)
             left -= extra
             if self._nodes[name] is node:
                 fair = min(need, level) + extra
-        others = (one for one in self._nodes.values() if one is not node)
-        free = limit - sum(max(one.demand.leased, min(one.share.slots, limit)) for one in others)
+        others = (other for other in self._nodes.values() if other is not node)
+        free = limit - sum(
+            max(other.demand.leased, min(other.share.slots, limit)) for other in others
+        )
         # While there are enough slots, a busy node gets some in advance, and so need not ask.
         spare = limit // self.leaders if fair and (left or self.leaders == 1) else 0
         slots = max(0, min(max(fair, spare), free))
@@ -124,12 +144,17 @@ class Quota:
         return slots, _HOLDING_MS if node.demand.leased else _LATEST_MS, spare
 
     def _fill(self, rate: float, returned: int, now_ms: float) -> None:
+        """Add the newly earned and the `returned` tokens to the bucket, up to the burst size."""
         gained = rate * (now_ms - self._filled_ms) / 1000 + returned
         self._tokens = min(self._tokens + gained, 1 + rate * BURST_MS / 1000)
         self._filled_ms = now_ms
 
     def _take_tokens(self, node: _Node) -> int:
-        """Take all tokens for the node that has waited longest, or else an equal part."""
+        """Take tokens from the bucket for a node, up to its demand.
+
+        The node that has waited longest may take them all. Any other gets an equal part among the
+        nodes that want some.
+        """
         if not node.demand.wanted:
             return 0
         rivals = [
@@ -142,6 +167,7 @@ class Quota:
         return tokens
 
     def _token_wait_ms(self, rate: float) -> int:
+        """Return how long a node that got too few tokens should wait before it asks again."""
         if self._tokens >= 1:  # It is another node's turn.
             return _WAITING_MS
         return max(_SOON_MS, math.ceil((1 - self._tokens) * 1000 / rate))

@@ -30,6 +30,7 @@ def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
 
 
 def _columns(timers: list[tuple[int, int]]) -> Timers:
+    """Convert `(due_ms, key)` pairs to an array of due times and an array of keys."""
     if len(timers) == 1:
         pair = np.array(timers[0], EMPTY.dtype)
         return pair[:1], pair[1:]
@@ -143,6 +144,7 @@ class ReadyQueue:
         return due_ms, keys
 
     def _spill(self) -> None:
+        """Turn the short list of timers into a sorted run."""
         few, self._few = self._few, []
         self.push(*_columns(few))
 
@@ -162,6 +164,7 @@ class ReadyQueue:
         return due_ms[order], keys[order], given.tolist()
 
     def _drop(self, counts: list[int]) -> None:
+        """Mark the first `counts[i]` remaining timers of run i as taken, and drop empty runs."""
         for run, count in zip(self._runs, counts, strict=True):
             run.taken += count
         self._runs = [run for run in self._runs if len(run)]

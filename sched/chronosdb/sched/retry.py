@@ -53,7 +53,7 @@ class RetryPolicy:
         _check("max_waiting", self.max_waiting, 1, math.inf)
 
     def overridden(self, settings: Mapping[str, int]) -> RetryPolicy:
-        """Return this policy with a group's own settings. The cap wins over a longer backoff."""
+        """Return this policy with a group's own settings, and `backoff_ms` limited to the cap."""
         if not settings:
             return self
         cap_ms = settings.get("backoff_max_ms", self.backoff_max_ms)
@@ -79,6 +79,7 @@ class RetryPolicy:
         return round(self._full_delay_ms(failures) * (1 - self.jitter * unit))
 
     def _full_delay_ms(self, failures: int) -> float:
+        """Return the retry delay before jitter."""
         if self.backoff_ms == 0:
             return 0
         # Compared as logarithms, because the power itself may not fit a float.

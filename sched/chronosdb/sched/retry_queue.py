@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 class RetryQueue:
     """Failed deliveries that wait for their next attempt.
 
-    Due retries are taken in the order in which their events fired. A retry that became due stays
-    due, even if the clock steps back.
+    A retry is *waiting* until `has_due` finds that its time has come, and is then *due*. It stays
+    due even if the clock steps back. Due retries are taken in the order in which their events
+    fired. A *withheld* retry cannot become due until `end_withholding`.
     """
 
     __slots__ = ("_due", "_waiting", "_withheld", "count", "on_due")
@@ -55,7 +56,7 @@ class RetryQueue:
         return merged.following(start, limit)
 
     def withhold(self, positions: RunSet, due_by_ms: int) -> RetryRows:
-        """Set aside the waiting retries at `positions` that are due by a time, and return them."""
+        """Withhold the waiting retries at `positions` that are due by `due_by_ms`; return them."""
         rows = self._waiting.rows()
         is_chosen = positions.holds(rows["position"].copy()) & (rows["due_ms"] <= due_by_ms)
         self._waiting = RetryTable()
@@ -64,12 +65,12 @@ class RetryQueue:
         return chosen
 
     def end_withholding(self) -> None:
-        """Let the retries that were set aside become due."""
+        """Let the withheld retries become due."""
         self._waiting.update(self._withheld.rows())
         self._withheld = RetryTable()
 
     def reschedule(self, rows: RetryRows) -> None:
-        """Replace those of the given retries that still wait for the same attempt."""
+        """Replace retries with `rows`, skipping any that no longer waits for the same attempt."""
         is_waiting = [
             (retry := self._waiting.get(position)) is not None and retry.attempt == attempt
             for position, attempt, *_ in rows.tolist()
@@ -125,7 +126,11 @@ class RetryQueue:
         return taken
 
     def has_due(self, end: int, now_ms: int) -> bool:
-        """Tell whether a retry is due for any event with a sequence number below `end`."""
+        """Tell whether a retry is due for any event with a sequence number below `end`.
+
+        This first marks the waiting retries whose time has come as due, and passes them to
+        `on_due`. From then on `next_due_ms` ignores them.
+        """
         due_ms = self._waiting.earliest_ms()
         if due_ms is not None and due_ms <= now_ms:
             self._due.update(rows := self._waiting.pop_due(now_ms))

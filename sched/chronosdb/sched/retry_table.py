@@ -137,7 +137,11 @@ class RetryTable(Mapping[int, Retry]):
         return taken
 
     def pop_due(self, now_ms: int) -> RetryRows:
-        """Remove and return the retries that are due at `now_ms`; of very many, only the first."""
+        """Remove and return the retries that are due at `now_ms`.
+
+        One call searches at most `_DUE_PAGES` pages, and leaves any further due retries for the
+        next.
+        """
         due = []
         # Last page first: replacing a page renumbers only those after it.
         indices = np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)
@@ -182,6 +186,7 @@ class RetryTable(Mapping[int, Retry]):
         return True
 
     def _replace_range(self, start: int, stop: int, packed: bytes) -> None:
+        """Replace the rows for the positions in `[start, stop)` with the rows in `packed`."""
         if not self._pages:
             self._replace_pages(0, 0, packed)
             return
@@ -213,6 +218,7 @@ def _rows(packed: bytes) -> RetryRows:
 
 
 def _sorted_unique(rows: RetryRows) -> RetryRows:
+    """Sort rows by position. Of several rows with one position, keep the last."""
     positions = rows["position"]
     if (positions[1:] > positions[:-1]).all():
         return rows

@@ -205,6 +205,7 @@ class RunSet(_Runs):
         return (start, stop) if start < stop else None
 
     def _gaps(self, first: int, last: int, start: int, stop: int) -> list[Run]:
+        """Return the parts of `[start, stop)` outside the stored ranges `first` … `last` - 1."""
         found = []
         for i in range(first, last):
             if start < self._starts[i]:
@@ -216,6 +217,8 @@ class RunSet(_Runs):
 
 
 class _NoRuns(RunSet):
+    """An empty `RunSet` that refuses additions, so that it can be shared."""
+
     __slots__ = ()
 
     def add(self, start: int, stop: int) -> list[Run]:
@@ -225,7 +228,8 @@ class _NoRuns(RunSet):
         raise AssertionError(f"cannot add {len(items)} items to the shared empty set")
 
 
-#: Stands for a set that is nearly always empty, because a `RunSet` takes 200 bytes even then.
+#: A shared placeholder for sets that are nearly always empty, because even an empty `RunSet` takes
+#: 200 bytes. Replace it with a new `RunSet` before adding anything.
 NO_RUNS: Final[RunSet] = _NoRuns()
 
 
@@ -297,7 +301,7 @@ class RunMap(_Runs, Generic[V]):
         found = list(islice((i for i in later if wanted(values[i])), limit))
         removed = [(starts[i], stops[i], values[i]) for i in found]
         if found:
-            # One assignment, because each moves all later ranges.
+            # Use one slice assignment, because each deletion would shift all later ranges.
             kept = [i for left, right in pairwise(found) for i in range(left + 1, right)]
             span = slice(found[0], found[-1] + 1)
             starts[span] = array("q", [starts[i] for i in kept])
@@ -306,6 +310,7 @@ class RunMap(_Runs, Generic[V]):
         return removed
 
     def _valued(self, first: int, last: int, start: int, stop: int) -> list[tuple[int, int, V]]:
+        """Like `_clipped`, with each range's value."""
         runs = self._clipped(first, last, start, stop)
         if len(runs) == 1:
             return [(*runs[0], self._values[first])]

@@ -54,7 +54,8 @@ TAIL_MAX: Final = 1 << 14
 _TIMER: Final = struct.Struct("=qq")
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
 _FEW: Final = 32
-# A slot with more timers cascades when it begins, so that the work does not delay them.
+# A slot with more timers than this cascades as soon as it begins, instead of at its first due time,
+# so that the work does not make those timers late.
 _CASCADE_AHEAD: Final = 1024
 _DISTANT_MS: Final = 1 << 16
 # The smallest batch that is worth buffering, and the size at which the buffer is placed.
@@ -101,7 +102,7 @@ class Wheel:
         self._ready = ReadyQueue()
         # The due times and keys of timers that are not placed yet.
         self._buffer = array("q"), array("q")
-        # Their earliest due time. Invariant: after `time_ms`.
+        # The earliest due time in the buffer. Invariant: it is after `time_ms`.
         self._buffer_ms: int | None = None
 
     def __len__(self) -> int:
@@ -216,6 +217,7 @@ class Wheel:
             self._place(np.frombuffer(due_ms, np.int64), np.frombuffer(keys, np.int64))
 
     def _insert_few(self, timers: Iterable[tuple[int, int]]) -> None:
+        """Add timers one by one, each to its slot or, if it is due, to the ready queue."""
         late = []
         for due, key in timers:
             if due <= self.time_ms:
@@ -229,6 +231,7 @@ class Wheel:
             self._ready.push_few(late)
 
     def _insert_many(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
+        """Like `_insert_few`, with numpy operations on whole arrays."""
         late = due_ms <= self.time_ms
         if late.any():
             self._ready.push(due_ms[late], keys[late])
@@ -250,7 +253,11 @@ class Wheel:
                 level.place(due_ms[here], keys[here])
 
     def _take_single(self, now_ms: int) -> bytes | None:
-        """Take the first timer, which is due, if it is alone in its slot and no other can be due."""
+        """Take the first timer, which is due, if it is alone in its slot and no other can be due.
+
+        This is the fast path for a quiet wheel, and bypasses the ready queue. After None, the wheel
+        still holds the same timers.
+        """
         level, slot, _ = self._first_slot()
         if self._ready.count or (timer := level.pop_single(slot)) is None:
             return None
