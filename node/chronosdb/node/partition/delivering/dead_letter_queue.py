@@ -75,6 +75,7 @@ class DeadLetterQueue:
 
 
 def _size(letters: Iterable[DeadLetter]) -> int:
+    """Estimate the memory that uncompressed letters take."""
     return sum(
         _LETTER_BYTES + len(letter.reason) + (len(letter.error.traceback) if letter.error else 0)
         for letter in letters

@@ -52,13 +52,13 @@ from chronosdb.sched import (
 from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError, Overloaded
 
-#: How long a reader outside any group is expected back; at least its longest poll.
+#: How long prefetching goes on for a reader outside any group. This is at least its longest poll.
 _READER_S: Final = 60.0
 #: Smaller backward steps of the clock do not move retries.
 _STEP_MS: Final = 1000
-#: The agenda can end its turn after this many groups.
+#: One callback serves at most this many groups, so that the agenda can end its turn in between.
 _GROUPS_PER_CALL: Final = 16
-#: The modes that have a queue of their own.
+#: The queue class of each group mode. The other modes use a plain `GroupQueue`.
 _QUEUES: Final[dict[str, type[GroupQueue]]] = {"keyed": KeyedQueue, "fair": FairQueue}
 
 
@@ -138,7 +138,7 @@ class Dispatcher:
             turn=self._serve_now,
             expirer=Expirer(env.clock, agenda, self.opened),
         )
-        #: Called with a group that has a new queue, before any delivery from that.
+        #: Called with each group that is opened, before its first delivery.
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
@@ -154,7 +154,7 @@ class Dispatcher:
         self._was_suspended = False
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
-        #: The names of those that the next turn serves, as an ordered set.
+        #: The names of the active groups that the next turn serves, as an ordered set.
         self._woken: OrderedDict[str, None] = OrderedDict()
         self._seen_ms = 0  # the previous clock reading
         self._stopping = False
@@ -168,7 +168,10 @@ class Dispatcher:
         self._led_ms = self._env.clock.monotonic_ms()
 
     def hand_over(self) -> list[Future[ChronosError | None]]:
-        """Log each group's leases for the next leader. A later delivery makes that void."""
+        """Log each group's leases for the next leader, and return a future for each record.
+
+        If a group delivers again afterwards, the next leader no longer relies on its record.
+        """
         outcomes = []
         for group in self._groups.values():
             outcomes.append(written := Future[ChronosError | None]())
@@ -201,7 +204,7 @@ class Dispatcher:
         del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open
 
     def wake(self) -> None:
-        """Make the dispatcher check for deliverable events."""
+        """Schedule a turn for every active group, because there may be events to deliver."""
         if self._active:
             for name in self._active:
                 self._woken[name] = None
@@ -213,6 +216,7 @@ class Dispatcher:
             self._agenda.soon(self._turn)
 
     def _serve_now(self, group: Group) -> None:
+        """Serve a group at once, ahead of the others. Its gate calls this to admit it."""
         self._woken[group.name] = None
         self._woken.move_to_end(group.name, last=False)
         self._turn()
@@ -220,7 +224,9 @@ class Dispatcher:
     def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
         """Start delivering to a consumer group that already exists in this partition.
 
-        If delivery has already started, only update the group's retry policy.
+        This builds the group's queue from its saved cursor and retries. If its members may hold
+        leases from the former leader, a grace period begins. If the group is already open in this
+        mode, only its retry policy is updated.
         """
         group = self._groups.get(name)
         if group is None or group.mode != mode:
@@ -246,7 +252,8 @@ class Dispatcher:
                 group.grace.begin(saved.roster, self._recovered_end)
             self._groups[name] = group
             self._active.pop(name, None)
-            # Each replica applies retention on its own, so the previous leader may have had these.
+            # Skip the events that retention has deleted here. Each replica deletes on its own, so
+            # the previous leader may still have had them.
             if saved.cursor.low < (first := self._state.first_position):
                 group.skip([(0, first)], SettleReason.PURGED)
             self.on_open(group)
@@ -254,9 +261,11 @@ class Dispatcher:
             group.set_policy(policy)
 
     def token(self, name: str) -> int:
-        """Return what identifies a group's deliveries, together with their positions (I29).
+        """Return the number that a group's deliveries carry, and that acks must repeat (I29).
 
-        It is the time of the group's creation or last reset, until the log is forked.
+        Positions are used again after a group's reset, or after the log has lost records. The
+        number changes then, so that an old ack cannot settle a new delivery. It is the time of the
+        group's creation or last reset, plus the id of any fork.
         """
         return self.fork.token(self._state.groups[name].since_ms)
 
@@ -268,7 +277,10 @@ class Dispatcher:
     def steer(
         self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits
     ) -> None:
-        """Give an open group its retry settings, the gate that pauses or limits it, and key limits."""
+        """Apply a group's controls, if it is open: retry settings, a gate, and limits per key.
+
+        `gate` is None unless the group is paused or limited.
+        """
         group = self._groups.get(name)
         if group is None or self._stopping:
             return
@@ -354,7 +366,11 @@ class Dispatcher:
         """Return the keyed and fair groups with members that cannot read any further keys."""
         end = self._committer.end_position
         queues = ((name, group.queue) for name, group in self._active.items())
-        return [n for n, one in queues if isinstance(one, LookAheadQueue) and one.is_exhausted(end)]
+        return [
+            n
+            for n, queue in queues
+            if isinstance(queue, LookAheadQueue) and queue.is_exhausted(end)
+        ]
 
     def in_flight(self, name: str, member: Member) -> int:
         """Count the deliveries leased to a member in this partition."""
@@ -406,7 +422,7 @@ class Dispatcher:
         return self._groups.get(name)
 
     def withdrawn(self, start: int, stop: int) -> list[Run]:
-        """Return the positions in `[start, stop)` that no group receives, durably or very soon."""
+        """Return the positions in `[start, stop)` that are, or are being, withdrawn everywhere."""
         durable = self._state.outcomes.withdrawn
         return durable.overlaps(start, stop) + self.withdrawing.overlaps(start, stop)
 
@@ -435,7 +451,7 @@ class Dispatcher:
 
     def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
         """Mark events as done for their consumer group, now that the dead-letter topic has them."""
-        runs = [(one.position, one.position + 1) for one in letters if self.wants(one)]
+        runs = [(letter.position, letter.position + 1) for letter in letters if self.wants(letter)]
         if runs:
             self._groups[letters[0].group].purge(RunSet(runs), SettleReason.DEAD_LETTERED, outcome)
         else:
@@ -457,6 +473,11 @@ class Dispatcher:
             self._prefetcher.close()
 
     def _turn(self) -> None:
+        """Serve the woken groups in order, and schedule another turn if some remain.
+
+        Nothing is sent while the node lacks its lease. Members cannot renew their leases then
+        either, so they get extra time when the node has it again.
+        """
         if self._stopping or self._handovers or self._nursery is None:
             return
         if not self.may_send():
@@ -482,7 +503,11 @@ class Dispatcher:
             self._on_corruption(error)
 
     def _serve(self, group: Group, now: Instant) -> bool:
-        """Expire a group's leases and send its events. Return True if more could be sent."""
+        """Expire a group's leases and send its events. Return True if more could be sent.
+
+        Otherwise, schedule the group's next turn for its next ack deadline or retry. A group with
+        neither members nor leases becomes inactive.
+        """
         queue = group.queue
         due_ms = queue.next_event_ms(now)
         if due_ms is not None and due_ms <= now.wall_ms:
@@ -510,7 +535,8 @@ class Dispatcher:
             self._agenda.at(now.to_wall(group.reclaimer.due_ms), group.host.wake)
         elif (
             group.name not in self._woken
-        ):  # A woken group queues up later, behind other partitions.
+            # A woken group begins to wait in its next turn, behind the other partitions.
+        ):
             group.wait_for_members()
 
     def _new_host(
@@ -532,12 +558,15 @@ class Dispatcher:
         )
 
     def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:
+        """Create the reader that loads a group's events, and their keys if the queue needs them."""
         spawn = MethodType(self._spawn, host.wake)
         if isinstance(queue, LookAheadQueue):
             return KeyedReader(self._events, self._prefetcher, spawn, queue)
         return GroupReader(self._events, self._prefetcher, spawn, queue.cursor.low)
 
     def _spawn(self, wake: Callable[[], None], read: Callable[[], Awaitable[None]]) -> None:
+        """Run `read` in a background task, and then call `wake`."""
+
         async def read_and_wake() -> None:
             await read()
             wake()

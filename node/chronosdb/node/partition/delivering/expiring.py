@@ -1,7 +1,8 @@
-"""Ends expired events, but for good only once trusted time has passed their expiry (I28).
+"""Ends expired events, but settles them only once trusted time has passed their expiry (I28).
 
-Until then they are *set aside*: undelivered, unsettled and in no other event's way. That is not
-logged, because the next leader finds them expired again.
+Until then the clock may be wrong, so the events are only *set aside*: they are not delivered and
+hold up no other event, but can be revived. That is not logged, because the next leader would find
+them expired too.
 """
 
 from __future__ import annotations
@@ -18,12 +19,14 @@ from chronosdb.node.runtime.clock import Clock
 from chronosdb.sched import RunSet
 
 _REVIEW_MS: Final = 1000
-#: Further events of a group join its last batch.
+#: The most batches that a group has set aside. Further events join its last batch.
 _BATCHES_MAX: Final = 64
 
 
 @dataclass(slots=True)
 class _Batch:
+    """Events that were set aside together."""
+
     positions: RunSet
     #: The latest expiry among them.
     expires_ms: int
@@ -64,6 +67,7 @@ class Expirer:
         self._agenda.cancel(self._review)
 
     def _review(self) -> None:
+        """Check the events that are set aside, every `_REVIEW_MS` for as long as any remain."""
         for name, (group, batches) in list(self._aside.items()):
             if self._opened(name) is group:
                 self._resolve(group, batches)
@@ -75,7 +79,11 @@ class Expirer:
             self._agenda.after(_REVIEW_MS, self._review, _REVIEW_MS)
 
     def _resolve(self, group: Group, batches: deque[_Batch]) -> None:
-        """Settle what has certainly expired. If the clock was corrected, judge the rest anew."""
+        """Settle the batches whose expiry trusted time has passed.
+
+        If the clock has been set back to before a remaining batch's expiry, revive all the group's
+        other events. Those that have still expired are set aside again when their turn comes.
+        """
         trusted_ms = self._clock.trusted_ms()
         while batches and batches[0].expires_ms <= trusted_ms:
             group.skip(batches.popleft().positions, SettleReason.EXPIRED)

@@ -25,7 +25,7 @@ class Cause(NamedTuple):
     reason: str
     error: ErrorTrace | None = None
     counts: bool = True
-    #: The member that had them, if they have only one.
+    #: The member that held the events, if they all had the same one.
     member: Member | None = None
 
 
@@ -35,7 +35,7 @@ class FailureWriter:
     def __init__(self, partition: int, committer: Committer) -> None:
         self._partition = partition
         self._committer = committer
-        #: Whether every node can read the records, and the headers that a trace adds to a letter.
+        #: Tells whether every node can read FAILURE records, and the trace headers of dead letters.
         self.is_enabled: Callable[[], bool] = lambda: False
 
     def write(
@@ -46,7 +46,11 @@ class FailureWriter:
         cause: Cause,
         members: Mapping[int, Member],
     ) -> None:
-        """Queue the records, unless the disk or the write queue is full."""
+        """Queue FAILURE records for some failed deliveries, one for each worker and attempt number.
+
+        The records are only informative, so they are dropped if the disk or the write queue is
+        full.
+        """
         if not (failures and self.is_enabled() and self._committer.has_space()):
             return
         by_id = {cause.member.id: cause.member} if cause.member else members

@@ -1,4 +1,9 @@
-"""What tells a log's deliveries from those of another log that had the same positions (I29)."""
+"""Tells a log's present deliveries from those made before it lost records (guarantee I29).
+
+After a restore or a loss of data, the log *forks*: new events get positions that other events had
+before. An ack for one of the old events must not settle the new one, so the fork changes the number
+that deliveries carry.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +26,12 @@ class Fork(NamedTuple):
         return since_ms + self.id
 
     def reset_ms(self, since_ms: int) -> int:
-        """Return the time that the group's consumers see, or 0 if the token is that time.
+        """Return the `since_ms` that consumers are shown, or 0 if `token` returns that time.
 
-        Some consumers compare it with the times of events, and others use it to notice repeated
-        positions. So a fork changes it, but only slightly, and never makes a new event look old.
+        Some consumers compare this value with the times of events, and others watch it for changes,
+        to notice that positions repeat. So a fork must change it, but only slightly. It moves back,
+        so that no new event looks older than the group. A group that was created or reset after the
+        fork keeps its time.
         """
         if not self.id:
             return 0

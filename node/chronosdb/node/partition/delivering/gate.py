@@ -1,4 +1,9 @@
-"""The gate through which a paused or limited group's deliveries pass, in all partitions of a node."""
+"""The gate that enforces a group's pause, rate and concurrency for all partitions of one node.
+
+The limits apply to the whole cluster. A task in the `groups` package gets this node a `Share` of
+them, and renews it with `surrender` and `accept`. `chronosdb.sched.quota` explains shares, tokens
+and slots.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +18,16 @@ from chronosdb.node.runtime.signal import Signal
 from chronosdb.sched import Demand, GroupQueue, Limits, Share
 from chronosdb.sched.quota import UNLIMITED
 
-#: The time in which a partition's next leader begins to report its leases.
+#: After a partition has moved, its leases count here for this long, until the next leader reports
+#: them.
 _MOVE_S: Final = 1.5
 
 
 class Gate:
     """Spends this node's share of a group's limits. Partitions that wait for it take turns.
 
-    `on_demand` is called when the share should be renewed early.
+    Each partition is represented by its `GroupQueue`. `on_demand` is called when the share should
+    be renewed early.
     """
 
     def __init__(self, agenda: Agenda, on_demand: Callable[[Gate], None]) -> None:
@@ -35,7 +42,8 @@ class Gate:
         self._until_s = -math.inf
         #: Whether the share is less than was asked for, so that asking early is of no use.
         self._is_short = False
-        #: The queues that may have leases, as an ordered set, and their number at the last review.
+        #: The queues that may have leases, as an ordered set, and the count of leases at the last
+        #: `review`.
         self._holders: dict[GroupQueue, None] = {}
         self._reviewed = 0
         #: The leases of partitions that have just moved, and until when they count here.
@@ -80,7 +88,11 @@ class Gate:
         self.review()
 
     def admit(self, queue: GroupQueue, wanted: int, turn: Work) -> int:
-        """Return how many of `wanted` events a queue may deliver now. If none, `turn` follows."""
+        """Return how many of `wanted` events a queue may deliver now.
+
+        If the result is 0 and the group is not paused, the queue joins the waiting line. `turn` is
+        called when it is first in line and there is room.
+        """
         if self.paused:
             return 0
         room = self._room()
@@ -98,7 +110,10 @@ class Gate:
         self._tokens -= count
 
     def review(self) -> None:
-        """Pass free slots on to a waiting queue, or else to other nodes. Call after each turn."""
+        """Pass free slots on to a waiting queue, or else to other nodes. Call after each turn.
+
+        Slots go to other nodes by an early renewal of the share, which reports the ended leases.
+        """
         before, self._reviewed = self._reviewed, self._leased()
         if self._waiting and self._room():
             self._agenda.soon(self._admit_next)
@@ -126,11 +141,16 @@ class Gate:
         self.review()
 
     def _room(self) -> int:
+        """Return how many more deliveries the share allows now: 0 if it has expired."""
         if self.paused or trio.current_time() >= self._until_s:
             return 0
         return max(0, min(self._tokens, self._slots - self._leased()))
 
     def _leased(self) -> int:
+        """Count this node's leases for the concurrency limit. Without that limit, return 0.
+
+        Withheld events count too, because a consumer may be running them.
+        """
         if self.limits.concurrency is None:
             return 0
         counts = [(queue, queue.leased + queue.withheld.count) for queue in self._holders]
@@ -140,6 +160,7 @@ class Gate:
         return self._moved + sum(count for _, count in counts)
 
     def _admit_next(self) -> None:
+        """Give the queue that has waited longest its turn, in which `admit` lets it pass."""
         if self._waiting and self._room():
             self._admitted = next(iter(self._waiting))
             _, turn = self._waiting.pop(self._admitted)

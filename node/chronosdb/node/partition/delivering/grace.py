@@ -1,14 +1,19 @@
 """Keeps a group's leases through a change of leader or a lost connection (guarantee I27).
 
-Leases are not logged; the *roster* of the members that may hold some is. As in NFSv4 (RFC 7530,
-9.6.2), a new leader begins with a *grace period*. It withholds the events that may have been
-delivered, and asks the members on the roster for their leases. The period ends with the last answer,
-or at a deadline. After a planned change, a *handover* in the log names the events exactly.
+Leases are not logged. Instead the log has a *roster* of the members that may hold some, with one
+*entry* for each. A member is *admitted*, and so may be sent events, only once its entry is logged
+and it has reported its leases.
 
-A member whose connection is lost gets a short grace period of its own, in which its leases stay.
+As in NFSv4 (RFC 7530, 9.6.2), a new leader begins with a *grace period*. It withholds the events
+that may have been delivered, and *awaits* the members on the roster, asking each for its leases.
+The period ends with the last answer, or at a deadline. After a planned change of leader, a
+*handover* in the log names the leased events exactly, so that no others are withheld.
 
-Of two members that report one event, the first keeps it, unless the second is still awaited and has
-a later attempt.
+A member whose connection is lost is *absent*. It gets a short grace period of its own, in which it
+keeps its leases.
+
+If two members report one event, the first keeps it, unless the second is still awaited and has a
+later attempt.
 """
 
 from __future__ import annotations
@@ -49,7 +54,7 @@ _LAST_STARTS_MAX: Final = 16_384
 
 @dataclass(slots=True)
 class GraceRules:
-    """What all groups of a node share."""
+    """The settings for grace periods, which all groups of a node share."""
 
     grace_ms: int = 0
     #: How long a member keeps its leases without a connection. A killed worker's events wait as long.
@@ -79,7 +84,7 @@ class _Group(Protocol):
 
 
 class _Absence(NamedTuple):
-    """A member's lost connections that still have leases, and the monotonic time when those end."""
+    """A member's lost connections that still have leases, and when those end (monotonic time)."""
 
     connections: list[Member]
     until_ms: int
@@ -124,7 +129,10 @@ class Grace:
         self._absent: dict[int, _Absence] = {}
 
     def begin(self, roster: Roster, end: int) -> None:
-        """Begin the grace period of a leader that took over `end` fired events."""
+        """Begin the grace period: withhold the events that the members on `roster` may hold.
+
+        `end` is the number of events that had fired when this leader took over.
+        """
         now = self._host.clock.instant()
         self._awaited = roster.entries - {LEGACY}
         self._had_legacy = LEGACY in roster.entries
@@ -132,12 +140,13 @@ class Grace:
         begun_ms = max(self._led_ms, self._rules.serving_ms)
         self._until_ms = begun_ms + self._rules.grace_ms
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
-            # A pulling client need not call before its lease ends.
+            # A client that pulls over HTTP need not call again before its lease ends, so wait that
+            # long.
             ends_ms = now.to_monotonic(roster.handover.pulled_until_ms)
             latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.token != self._group.token:
-            self._until_ms = self._led_ms  # No member can resume a lease of another history.
+            self._until_ms = self._led_ms  # The log has forked since, so no lease can be resumed.
         if self._awaited:
             self._is_withholding = True
             self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
@@ -151,12 +160,18 @@ class Grace:
         self._host.agenda.cancel(self._check_deadlines)
 
     def admit(self, member: Member) -> bool:
-        """Tell whether a member may be sent events. If not, the dispatcher is woken once it may."""
+        """Tell whether a member may be sent events, and begin its admission if necessary.
+
+        Admission logs the member's roster entry and asks for its leases. The group is woken when
+        either is done.
+        """
         self._track(member)
         if not self._rules.is_enabled():
             return True
         if self._group.saved.roster is None and not self._roster.entries:
-            for entry in self._sharers:  # They may have leases from before the upgrade.
+            # The group's first roster lists all known members. They may have leases from before the
+            # upgrade that introduced rosters.
+            for entry in self._sharers:
                 self._roster.add(entry)
         self._roster.add(member.entry)
         self._ask(member)
@@ -165,7 +180,7 @@ class Grace:
         return member.id in self.admitted
 
     def is_admitting(self, member: Member) -> bool:
-        """Tell whether a member only has to wait for its record or its report."""
+        """Tell whether a member's admission has begun, and only awaits its record or its report."""
         return member.id in self._members and member.entry in self._roster.entries
 
     def is_lost(self, member_id: int) -> bool:
@@ -176,7 +191,10 @@ class Grace:
         return member.cooperative and member in absence.connections
 
     def greet(self, members: Iterable[Member]) -> None:
-        """Ask those that are expected among some members of this node for their leases."""
+        """Ask each of `members` to report its leases, if it is awaited or has just reconnected.
+
+        A member that has reconnected gets a whole grace period for its answer.
+        """
         for member in members if self._awaited or self._absent else ():
             if (entry := member.entry) not in self._awaited and entry not in self._absent:
                 continue
@@ -194,12 +212,16 @@ class Grace:
         lease_ms: int = 0,
         stage: Stage = Stage.STARTED,
     ) -> None:
-        """Give a member the leases that it has from a former leader or connection, if it still may."""
+        """Give a member back the leases that it had from a former leader or connection.
+
+        This does nothing once the member has finished reporting and is not awaited. `lease_ms` is
+        the time that the leases have left, by default an ack timeout.
+        """
         is_awaited = member.entry in self._awaited
         if not is_awaited and self._answered.get(member.id, True):
             return
         absence = self._absent.get(member.entry)
-        own = {one.id for one in absence.connections} if absence else set()
+        own = {connection.id for connection in absence.connections} if absence else set()
 
         def replaces(held: Lease) -> bool:
             if held.member in own:
@@ -223,7 +245,11 @@ class Grace:
             self._host.wake()
 
     def leave(self, member: Member, *, orderly: bool) -> None:
-        """End a departed member's leases, unless it may be about to reconnect."""
+        """End a departed member's leases, unless it may be about to reconnect.
+
+        A member that lost its connection, and is able to report leases, keeps them for
+        `_reconnect_ms`.
+        """
         self.admitted.discard(member.id)
         can_resume = self._answered.pop(member.id, None) is not None
         absence = self._absent.get(member.entry)
@@ -245,11 +271,15 @@ class Grace:
         """Return how long a member's leases outlast its connection."""
         rules = self._rules
         reconnect_ms = self._group.settings.get("reconnect_grace_ms", rules.reconnect_ms)
-        # A `lease_grace` that turns waiting off, or nearly, applies to this wait too.
+        # If `lease_grace` is set to zero or nearly, it limits this wait too.
         return min(reconnect_ms, rules.grace_ms) if rules.grace_ms < RECONNECT_MS else reconnect_ms
 
     def hand_over(self, outcome: Outcome) -> None:
-        """Log exactly which events are leased, so that the next leader withholds no others."""
+        """Log exactly which events are leased, so that the next leader withholds no others.
+
+        Nothing is logged if the leases do not fit in one record; the next leader then waits as
+        after a crash. `outcome` is called in either case.
+        """
         # The next leader has another monotonic clock, so the record holds wall-clock times.
         now = self._host.clock.instant()
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
@@ -269,7 +299,9 @@ class Grace:
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
         if is_needed and fits and self._rules.is_enabled():
             self.admitted.clear()
-            # A crash's grace period only starts over: a whole backlog must not wait for one lease.
+            # If we still withhold events after a crash, the handover is inexact and may cover a
+            # whole backlog. That must not wait for one HTTP client's lease, so the grace period
+            # only starts over.
             is_exact = self._is_exact or not self._queue.withheld
             until_ms = pulled_until_ms if is_exact else 0
             handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts)
@@ -278,7 +310,10 @@ class Grace:
             outcome(None)
 
     def _hand_over_rates(self, now: Instant) -> list[tuple[bytes, int]]:
-        """Return what the next leader needs to keep the keys' rates, in at most half a record."""
+        """Return the keys' last starts, so that the next leader can continue their rates.
+
+        They fill at most half a record. From now on, the limiter refuses further starts.
+        """
         if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
             return []
         limiter.is_handed_over = True
@@ -287,14 +322,17 @@ class Grace:
         return [(key, now.to_wall(start_ms)) for key, start_ms in starts]
 
     def _track(self, member: Member) -> None:
+        """Remember a member, and count it as a user of its roster entry."""
         if member.id not in self._members:
             self._members[member.id] = member
             self._sharers[member.entry] += 1
 
     def _ask(self, member: Member) -> None:
+        """Send a member `AskLeases`, unless it was asked already or cannot report leases."""
         if member.entry not in {LEGACY, PULLERS} and member.id not in self._answered:
             is_expected = member.entry in self._awaited or member.entry in self._absent
-            # The answer is known if it came to this leader with nothing. It still needs the epoch.
+            # A member that joined this leader without any events has nothing to report, so do not
+            # wait for its answer. Ask it anyway, because the request tells it the epoch.
             self._answered[member.id] = not is_expected and member.empty_at_ms >= self._led_ms
             on_report = partial(self._reported, member)
             member.ask_leases(
@@ -302,6 +340,11 @@ class Grace:
             )
 
     def _reported(self, member: Member, report: LeaseReport) -> None:
+        """Apply one part of a member's report: ack finished events, and resume running ones.
+
+        After the last part the member is no longer awaited, and its earlier connections lose the
+        leases that it did not report.
+        """
         if self._is_closed or self._answered.get(member.id, True):
             return
         if report.finished:
@@ -321,22 +364,25 @@ class Grace:
         self._host.wake()
 
     def _release(self, member: Member, *, orderly: bool) -> None:
+        """End a member's leases, and remove its roster entry if no other member shares that."""
         self._group.release(member, orderly=orderly)
         if self._members.pop(member.id, None) is not None:
             self._sharers[member.entry] -= 1
             self._remove_if_unused(member.entry)
 
     def _remove_if_unused(self, entry: int) -> None:
+        """Remove an entry from the roster, unless a member uses it or it is awaited."""
         if not self._sharers[entry]:
             del self._sharers[entry]
             if entry not in self._awaited:
                 self._roster.remove(entry)
 
     def _check_deadlines(self) -> None:
+        """End the absences and the grace period whose time is up, and schedule the next check."""
         if self._is_closed:
             return
         now_ms = self._host.clock.monotonic_ms()
-        overdue = (entry for entry, one in self._absent.items() if one.until_ms <= now_ms)
+        overdue = (entry for entry, absent in self._absent.items() if absent.until_ms <= now_ms)
         entries = list(islice(overdue, _RELEASES_PER_CALL))
         for entry in entries:
             for connection in self._absent.pop(entry).connections:
@@ -356,7 +402,10 @@ class Grace:
 
 
 def maybe_leased(roster: Roster | None, end: int) -> RunSet:
-    """Return those of `end` fired events that a former leader may have leased, by its roster."""
+    """Return the positions below `end` that a former leader may have leased, given its roster.
+
+    An empty roster means none, and a handover lists them. Otherwise any event may have been leased.
+    """
     if not end or (roster is not None and not roster.entries):
         return RunSet()
     if roster is None or roster.handover is None:

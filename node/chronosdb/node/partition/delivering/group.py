@@ -39,15 +39,16 @@ from chronosdb.sched import (
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
 
-#: The most members whose admission one turn begins.
+#: One turn begins to admit at most this many new members; see `Grace.admit`.
 _ADMISSIONS: Final = 64
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
-#: The time that a lease has left, at least, when its transaction starts to be written.
+#: Before a transaction is written, its leases are extended to last at least this long, or one ack
+#: timeout if that is shorter.
 _COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
-#: How long a key waits for a member to hand back an event that has reserved its next start.
+#: How long a key waits for a member to hand back a buffered event, before it goes on without it.
 _RETURN_MS: Final = 200
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
@@ -77,19 +78,20 @@ class Group:
     pool: Pool = field(default_factory=Pool)
     #: In an ordered group, the member that `pool` last had.
     owner: Member | None = None
-    #: Cooperative members that lost this partition while they held leases. Deliveries wait for
-    #: those leases to end, or the new member would overtake their events. The same goes for an
-    #: ordered group's member that was asked to empty its buffer.
+    #: Members whose leases must end before anything more is delivered, because later events would
+    #: overtake theirs. These are cooperative members that lost this partition while they held
+    #: leases, and an ordered group's member that was asked to empty its buffer.
     former: list[Member] = field(default_factory=list)
     #: Whether the group has any member on this node, for this partition or another.
     joined: bool = False
     #: The latest SETTLE proposal per reason. More positions can be added while it is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
-    #: The positions below this that compaction has removed are settled.
+    #: Below this position, the gaps that compaction has left are already settled.
     gapless: int = 0
     #: Whether its members may hold deliveries from an earlier leader.
     is_recovered: bool = False
-    #: The events that were passed over since the last sweep, and whether one is running.
+    #: How many small batches had events to skip since the last sweep, and whether a sweep is
+    #: running; see `Sender._pass_over`.
     passed: int = 0
     is_sweeping: bool = False
     #: Memory of its unpublished dead letters.
@@ -99,20 +101,21 @@ class Group:
     limiter: KeyLimiter | None = None
     #: None unless the group has sent events only to free slots.
     slot_keeper: SlotKeeper | None = None
-    #: The arguments of `grace`, which a group that has never delivered does without.
+    #: The arguments for creating `grace`. That is done on first use, so an idle group saves the
+    #: memory.
     grace_rules: GraceRules = field(init=False)
     led_ms: int = 0
     _grace: Grace | None = None
 
     @property
     def grace(self) -> Grace:
-        """What keeps its leases through a change of leader."""
+        """The object that keeps the group's leases through a change of leader or a reconnect."""
         if self._grace is None:
             self._grace = Grace(self, self.grace_rules, self.led_ms)
         return self._grace
 
     def greet(self, members: Iterable[Member]) -> None:
-        """Ask those of some members that may have leases for them."""
+        """Ask any of `members` that may hold earlier leases to report them; see `Grace.greet`."""
         if self._grace is not None:
             self._grace.greet(members)
 
@@ -132,11 +135,15 @@ class Group:
         return KeyLimits() if self.limiter is None else self.limiter.limits
 
     def limit_keys(self, limits: KeyLimits) -> None:
-        """Set a fair group's limits per key."""
+        """Set a fair group's limits per key.
+
+        A new rate continues from the last starts that the previous leader handed over.
+        """
         before = self.key_limits
         if limits == before or not isinstance(self.queue, FairQueue):
             return
-        # Buffered events would escape stricter limits. Under others, later ones would overtake them.
+        # Take buffered events back only for stricter limits, which they would escape. Otherwise
+        # leave them, because later events could overtake them on their way back.
         if limits.is_stricter_than(before):
             self.empty_buffers()
         self.queue.set_limits(limits)
@@ -148,7 +155,7 @@ class Group:
             self.limiter.pacer.restore(starts, now.monotonic_ms)
 
     def close(self, *, moves: bool = False) -> None:
-        """Free what the group holds outside itself. `moves`: another leader takes over."""
+        """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
         self.grace.close()
         self._close_slots()
         self.pool.forget(self.host.wake)
@@ -158,9 +165,13 @@ class Group:
             self.gate.detach(self.queue, moves=moves)
 
     def next_member(self) -> Member | None:
-        """Pick the next member with free capacity, round robin. Idle members go first."""
+        """Pick the next member with free capacity, round robin. Idle members go first.
+
+        Only a member that `Grace` has admitted is picked, and the admission of new ones begins
+        here. Return None if no member may be sent events now.
+        """
         if self.former:
-            if any(self.queue.in_flight(one.id) for one in self.former):
+            if any(self.queue.in_flight(former.id) for former in self.former):
                 return None
             self.former.clear()
         grace = self._grace or self.grace
@@ -176,18 +187,25 @@ class Group:
             if grace.admit(member):
                 return member
             if newcomers == _ADMISSIONS:
-                break  # Their record will wake the group.
+                break  # The group is woken when their roster record is logged.
         return None
 
     def wait_for_members(self, *, served: bool = False) -> None:
-        """Give the dispatcher a turn when a member can accept events. `served`: it has sent some."""
+        """Have the group woken when a member can accept events again.
+
+        `served` says that this turn has sent some events. If the group fills only slots, partitions
+        compete for each free slot, so this one must then wait behind the others.
+        """
         if served and self.fills_only_slots:
-            self.host.wake()  # The next turn queues up for the members, behind the other partitions.
+            self.host.wake()  # The next turn starts to wait, after the other partitions have.
             return
         self.pool.when_ready(self.host.wake)
 
     def send(self, member: Member, frame: Deliver, count: int) -> None:
-        """Send a frame of `count` events, marking those that need a claim."""
+        """Send a member a frame of `count` events, and charge them to the group's gate.
+
+        Events that the member must claim before it starts them are marked in the frame.
+        """
         levels = self._mark(member, frame) if self.limiter or self.queue.suspects else b""
         if levels or (member.cooperative and self.reset_ms):
             frame = DeliverSuspects.of(frame, levels, self.reset_ms)
@@ -199,11 +217,13 @@ class Group:
         self.reclaimer.add(member)
 
     def _mark(self, member: Member, frame: Deliver) -> bytes:
-        """Return the suspicion level of each event that a member is sent, or b"" if all are 0.
+        """Return the suspicion level of each event in a frame, or empty bytes if all are 0.
 
-        A key's rate counts starts, so its events must be claimed as suspects are. Other members
-        cannot do that, or start their events at once, and so are charged now. A member that
-        reserves events cannot hand them back, so it claims them under any limit.
+        A member must claim an event with a level above 0 before it starts it. Key limits use this
+        too. A key's rate counts starts, so its events are marked as if they were suspected. So are
+        all limited events for a member that `reserves`, because it cannot hand them back. If a
+        member cannot claim, or starts its events at once, they are charged to their keys now
+        instead.
         """
         positions = frame.positions.cast("q")
         levels = bytes(map(self.queue.suspects.level, positions)) if member.cooperative else b""
@@ -220,12 +240,16 @@ class Group:
 
     @property
     def fills_only_slots(self) -> bool:
-        """Whether events that wait in a buffer would hold up their keys, or escape turns or a rate."""
+        """Whether members are sent only the events that they can start soon; see `slots.py`.
+
+        This applies to keyed, fair and rate-limited groups. There, an event that waits in a buffer
+        would hold up its key, or start out of turn or faster than the rate.
+        """
         has_rate = self.gate is not None and self.gate.limits.rate is not None
         return has_rate or self.mode in {"fair", "keyed"}
 
     def review_slots(self) -> None:
-        """Let the members fill their buffers again, if the group has lost its rate."""
+        """Let the members fill their buffers again, if the group's rate limit was removed."""
         if self.slot_keeper is not None and not self.fills_only_slots:
             self._close_slots()
             for member in self.pool.members.values():
@@ -252,27 +276,35 @@ class Group:
             self.slot_keeper = None
 
     def reclaim(self, member: Member) -> None:
-        """Ask a busy member for buffered events. Keys soon go on without those that it keeps."""
+        """Ask a busy member to hand back buffered events.
+
+        With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
+        so that their keys can go on.
+        """
         member.reclaim(self.host.partition)
         if self.limiter is not None and (positions := self._unstarted(member)):
             self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))
 
     def _unstarted(self, member: Member) -> set[int]:
-        """Return the events with which a member has reserved their keys' next starts."""
+        """Return a member's events that count against key limits, and have not started."""
         unstarted = self.limiter.unstarted if self.limiter is not None else ()
-        leases = (one for at in unstarted for one in self.queue.leases(at, at + 1))
+        leases = (piece for at in unstarted for piece in self.queue.leases(at, at + 1))
         return {position for position, _, lease in leases if lease.member == member.id}
 
     def _waive(self, member: Member, positions: set[int]) -> None:
+        """Waive those `positions` that the member has still not started; see `KeyLimiter`."""
         if self.limiter is not None:
             self.limiter.waive(sorted(positions & self._unstarted(member)))
 
     def set_members(self, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
         self.former = [
-            one
-            for one in (*self.former, self.owner)
-            if one and one.cooperative and one is not pool.sole and self.queue.in_flight(one.id)
+            holder
+            for holder in (*self.former, self.owner)
+            if holder
+            and holder.cooperative
+            and holder is not pool.sole
+            and self.queue.in_flight(holder.id)
         ]
         for member in self.former:
             member.reclaim(self.host.partition)
@@ -293,7 +325,11 @@ class Group:
         since_ms: int,
         stage: Stage = Stage.STARTED,
     ) -> None:
-        """Let a request use a lease of a former leader or connection, before any report of it."""
+        """Restore a lease from a former leader or connection, because a request refers to it.
+
+        A member's nack or renewal can arrive before its report of leases, and must not fail for
+        that.
+        """
         if since_ms and self._is_current(since_ms):
             self.grace.resume(member, runs, attempt, stage=stage)
 
@@ -337,7 +373,11 @@ class Group:
         cause: ReleaseCause,
         since_ms: int,
     ) -> None:
-        """Redeliver events that a member will not finish. Leases that it has lost are ignored."""
+        """Requeue events that a member will not finish. Leases that it has lost are ignored.
+
+        `cause` decides the cost. "unstarted" keeps the attempt number, "interrupted" raises it
+        without counting a failure, and "crashed" follows the rules for suspects.
+        """
         if not self._is_current(since_ms):
             return
         if cause != "unstarted":
@@ -360,7 +400,7 @@ class Group:
         self.host.wake()
 
     def put_back(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
-        """Redeliver events that are known not to have started, whatever their leases say."""
+        """Requeue events that are known not to have started, keeping their attempt number."""
         now_ms = self.host.clock.now_ms()
         for run in runs:
             self.queue.put_back(*run, member.id, attempt, now_ms)
@@ -389,7 +429,7 @@ class Group:
         """
         end = self.host.committer.end_position if self.is_recovered else 0
         acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
-        # Other events wait for the commit of a keyed group's ack.
+        # In a keyed group the key's next event waits for this commit, so the ack is always urgent.
         self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
 
     def holds(self, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int) -> bool:
@@ -529,16 +569,22 @@ class Group:
             self.host.committer.submit(proposals.retry(self.name, self.saved, chunk, callback))
 
     def _is_current(self, since_ms: int) -> bool:
+        """Tell whether a request is for the group's present deliveries. 0 always passes."""
         return since_ms in {0, self.token}
 
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
-        """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
+        """Mark fired positions as acked in memory, and return the newly acked ranges.
+
+        `end` and `member` are as for `GroupQueue.ack`. The group is woken if the ended leases may
+        let it deliver again.
+        """
         fired = self.host.committer.end_position
         if self.queue.withheld.count:
             self.host.agenda.soon(self.grace.review)
         may_unpause = self.queue.is_full or self.former or self.gate is not None
         acked: list[Run] = []
-        for start, stop in list(iter(runs)):  # They may be a view of the queue.
+        # Copy the runs first, because they may be a view of the queue that we change.
+        for start, stop in list(iter(runs)):
             if start < fired:
                 acked += self.queue.ack(start, min(stop, fired), end, member)
         if may_unpause:
@@ -548,6 +594,10 @@ class Group:
     def _settle(
         self, runs: Sequence[Run], reason: SettleReason, outcome: Outcome, *, awaited: bool = True
     ) -> None:
+        """Have positions logged in a SETTLE record, and call `outcome` when that is committed.
+
+        They join the group's queued proposal for this reason, if that can still take more.
+        """
         proposal = self.settling.get(reason)
         if proposal is None or not proposal.open:
             proposal = SettleProposal(self.name, self.saved, reason, self._commit)
@@ -558,6 +608,7 @@ class Group:
         proposal.add(runs, outcome)
 
     def _commit(self, runs: Iterable[Run]) -> None:
+        """Tell the queue that a SETTLE record is committed, which may unblock keys."""
         for start, stop in runs:
             self.queue.commit(start, stop)
         if self.mode == "keyed":

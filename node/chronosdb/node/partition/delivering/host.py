@@ -14,7 +14,7 @@ from chronosdb.node.runtime.clock import Clock
 
 
 class Host(NamedTuple):
-    """What the groups of a partition share."""
+    """The dispatcher's services, as one group sees them."""
 
     partition: int
     committer: Committer
@@ -22,12 +22,13 @@ class Host(NamedTuple):
     clock: Clock
     #: Returns a random number in [0, 1), for jitter.
     unit: Callable[[], float]
-    #: Gives the group a turn. Only this differs between the groups.
+    #: Schedules a turn for the group. This is the only field that differs between groups.
     wake: Callable[[], None]
     on_dead_letters: Callable[[Sequence[DeadLetter]], None]
-    #: Returns the parts of a range of positions that no group receives, durably or very soon.
+    #: Returns the parts of a range of positions that are withdrawn from all groups, or about to be.
     withdrawn: Callable[[int, int], list[Run]]
-    #: Takes the wall clock's time. If that has stepped back, moves the retries and logs them.
+    #: Call with the wall clock's time. If the clock has stepped back, this moves the retries back
+    #: too.
     correct_retries: Callable[[int], None]
     agenda: Agenda
     #: Returns this leader's epoch.

@@ -1,4 +1,8 @@
-"""The dispatcher's view of group members, and the sharing of buffered events between them."""
+"""The dispatcher's view of group members, and the sharing of buffered events between them.
+
+A member keeps the events that it is sent in a buffer until a handler is free. A *cooperative*
+member can be asked to hand buffered events back, so that an idle member can run them instead.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ _RECLAIM_AFTER_MS: Final = 100
 
 
 class LeaseReport(NamedTuple):
-    """A decoded `HeldLeases` message."""
+    """One part of a member's answer to `AskLeases`: a decoded `HeldLeases` message."""
 
     #: The start, stop, attempt and remaining milliseconds of each lease.
     running: Sequence[tuple[int, int, int, int]]
@@ -37,9 +41,9 @@ class Member(Protocol):
     idle: bool = False
     #: Its pool's callback for when it gains capacity or becomes idle.
     on_ready: Callable[[Member], None] | None = None
-    #: Whether its capacity must be asked for each event instead.
+    #: Whether `capacity` can grow without a call of `on_ready`, so that the pool must keep asking.
     is_polled: bool = False
-    #: Stands for it on a group's roster, also after a reconnect and on other nodes.
+    #: Its identity on a group's roster, which stays the same after a reconnect and on other nodes.
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
@@ -101,7 +105,11 @@ class Reclaimer:
         self._holders.pop(member.id, None)
 
     def due(self, idle: list[Member], monotonic_ms: int) -> list[Member]:
-        """Return the members to ask now, given up to two `idle` ones that could take their events."""
+        """Return the members to ask for their buffered events now.
+
+        `idle` has up to two idle members. Nobody is asked until some member has been idle for
+        `_RECLAIM_AFTER_MS`, and each member is asked only once per `add`.
+        """
         if not self._holders or not idle:
             self.due_ms = None
         elif self.due_ms is None:
@@ -110,6 +118,7 @@ class Reclaimer:
             holders = self._holders
             self._holders = {}
             self.due_ms = None
-            # A member that reported being idle may have had a delivery in transit.
+            # Idle members are asked too, because a delivery may have been in transit when they
+            # reported. But a member is not asked if it is the only idle one.
             return [member for member in holders.values() if idle != [member]]
         return []

@@ -1,4 +1,8 @@
-"""The members among which some partitions share a group's events. No operation visits them all."""
+"""The members that share a group's events, and the order in which they are sent some.
+
+All partitions that deliver to the same members use one pool. No operation visits every member, so a
+delivery costs the same in a group of any size.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class Pool:
         #: member that has capacity is listed. Others are dropped when they come up.
         self._ready: OrderedDict[int, Member] = OrderedDict()
         self._idle: OrderedDict[int, Member] = OrderedDict()
-        #: The dispatchers that wait for a member, as an ordered set.
+        #: The callbacks of the partitions that wait for a member with capacity, as an ordered set.
         self._waiting: dict[Callable[[], None], None] = {}
         for member in members:
             self.add(member)
@@ -44,7 +48,7 @@ class Pool:
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
 
     def offer(self, member: Member) -> None:
-        """Note that a member may have gained capacity or become idle."""
+        """Note that a member may have capacity or be idle, and wake the waiting partitions."""
         if self.sole is None:
             self._ready[member.id] = member
             if member.idle:
@@ -80,7 +84,11 @@ class Pool:
 
 
 def _able(queue: OrderedDict[int, Member], *, only_idle: bool) -> Iterator[Member]:
-    """Yield a queue's members that have capacity, and drop the others that come before them."""
+    """Yield a queue's members that have capacity, and drop those without it on the way.
+
+    A dropped member returns with its next `offer`. A polled member makes no offers, and so is kept.
+    The queue is copied in growing batches, because most callers need only the first member.
+    """
     kept = 0
     while batch := list(islice(queue.values(), kept, 2 * kept + 1)):
         for member in batch:

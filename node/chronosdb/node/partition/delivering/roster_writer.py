@@ -1,4 +1,4 @@
-"""Writes a group's ROSTER records. Members that come or go together share one."""
+"""Writes a group's ROSTER records; see `grace.py`. Changes that come together share a record."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class RosterWriter:
         self.entries = roster.entries.copy()
         #: The entries whose members may be sent events, because any next leader waits for them.
         self.logged: set[int] = set() if roster.handover else roster.entries.copy()
-        #: Whether each entry is to be added or removed, before and during the write.
+        #: The changes that wait, and those being written. True adds an entry, and False removes it.
         self._queued: dict[int, bool] = {}
         self._writing: dict[int, bool] = {}
         self._is_closed = False
@@ -66,7 +66,11 @@ class RosterWriter:
             self._agenda.soon(self._write)
 
     def hand_over(self, holders: Collection[int], handover: Handover, outcome: Outcome) -> None:
-        """Replace all entries. Each must be added again before its member gets another event."""
+        """Log a handover, which replaces the whole roster with `holders`.
+
+        No entry counts as `logged` afterwards. Each must be added again before its member gets
+        another event, which tells the next leader that the handover is out of date.
+        """
         self.entries = set(holders)
         self.logged.clear()
         self._queued = {}
@@ -79,6 +83,7 @@ class RosterWriter:
         self._agenda.cancel(self._write)
 
     def _write(self) -> None:
+        """Submit the queued changes as one record, unless a record is still being written."""
         if self._writing or self._is_closed or not self._queued:
             return
         chosen = list(islice(self._queued, RECORD_ROWS))
@@ -97,6 +102,7 @@ class RosterWriter:
             outcome(error)
 
     def _written(self, batch: dict[int, bool], error: ChronosError | None) -> None:
+        """Mark a committed record's new entries as logged, or retry a failed record later."""
         if batch is not self._writing or self._is_closed:  # A handover may have replaced it.
             return
         self._writing = {}

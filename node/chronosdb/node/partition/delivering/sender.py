@@ -1,4 +1,8 @@
-"""Sends a group's deliverable events to its members, and passes over the others."""
+"""Sends a group's deliverable events to its members, and skips the others.
+
+An event is undeliverable if it has expired, or is meant for another group. That is known only once
+it has been read, so such events are leased like any other, and are then ended without being sent.
+"""
 
 from __future__ import annotations
 
@@ -28,20 +32,25 @@ from chronosdb.wire.messages import Deliver
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
-#: The same for a group's only member, which has no others to share with.
+#: The step for a group's only member. It is larger, because no other member needs a share.
 _SOLE_STEP: Final = 1024
 #: Events handled for one group before the next group gets a turn: a few milliseconds of work.
 _TURN: Final = 4096
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
 _GAPS_PER_TURN: Final = 512
-#: A group that has passed over this many events, a few at a time, sweeps the next ones together.
+#: After this many small batches with events to skip, a sweep checks the next `_SWEEP_EVENTS` at
+#: once.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
 
 
 class Sender:
-    """Sends one partition's events. `turn` serves a group at once, for its gate."""
+    """Sends one partition's events to the members of its groups.
+
+    `spawn` runs a background read. `turn` serves a group at once, and is the callback by which a
+    gate admits a group that had to wait.
+    """
 
     def __init__(
         self,
@@ -67,12 +76,15 @@ class Sender:
     def send(self, group: Group, now: Instant) -> bool:
         """Send a consumer group's members as many events as they can accept.
 
-        Return True if sending stopped early to give other groups a turn.
+        Each step picks a member, leases events to it, finds those in memory and sends them. If they
+        must first be read from disk, the leases are undone, and the end of the read wakes the
+        group. Return True if sending stopped early to give other groups a turn.
         """
         end = self._ready_end(group)
         taken = 0
         step = _STEP if group.pool.sole is None else _SOLE_STEP
-        # `has_work` comes first: until it has seen a due retry, that asks for one turn after another.
+        # Call `has_work` even during a sweep. It marks due retries as seen; otherwise their timer
+        # fires again at once and the loop spins.
         while group.queue.has_work(end, now) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
             if member is None:
@@ -102,11 +114,15 @@ class Sender:
                 since_ms=group.token,
                 expiry=expiry,
             )
-            for one in frames:
-                frame = self._by_clock(one.frame) if self._state.times.offset_ms else one.frame
-                group.send(member, frame, len(one.due_ms))
-                self._counters.sent(one.frame, one.due_ms)
-                if (handled := one.upto) < upto and not member.capacity():
+            for delivery in frames:
+                frame = (
+                    self._by_clock(delivery.frame)
+                    if self._state.times.offset_ms
+                    else delivery.frame
+                )
+                group.send(member, frame, len(delivery.due_ms))
+                self._counters.sent(delivery.frame, delivery.due_ms)
+                if (handled := delivery.upto) < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.
                     break
             else:
@@ -124,6 +140,7 @@ class Sender:
         return False
 
     def _by_clock(self, frame: Deliver) -> Deliver:
+        """Convert a frame's publish times from log time to the clock's time."""
         return replace(frame, published=self._state.times.column_to_clock(frame.published))
 
     def _admit(self, group: Group, limit: int) -> int:
@@ -134,11 +151,16 @@ class Sender:
         admitted = gate.admit(group.queue, max(1, min(limit, unsent)), partial(self._turn, group))
         if gate.paused:
             group.reader.release()
-        # A part for each member, so that one does not buffer the events that others could start.
+        # Divide by the members, rounding up, so that one does not buffer events that others could
+        # start.
         return -(-admitted // len(group.pool.members))
 
     def _ready_end(self, group: Group) -> int:
-        """Return the position at which a group's deliveries must stop for now."""
+        """Return the position below which a group may be sent events now; 0 if it gets none.
+
+        This also prepares those events: it settles the gaps that compaction has left, and reads the
+        keys that a keyed or fair group needs.
+        """
         is_shut = group.has_letter_backlog or group.name in self.held
         if group.queue.withheld.count and group.mode == "ordered":
             is_shut = True  # Later events must not overtake the withheld ones.
@@ -164,13 +186,16 @@ class Sender:
     def _pass_over(
         self, group: Group, positions: Sequence[int], filtered: GroupFilter, limit: int, end: int
     ) -> None:
-        """Skip the undeliverable ones among events that were taken, at most `limit` at a time.
+        """Skip the undeliverable events among `positions`, which were just leased.
 
-        A rate or a member's credit keeps that number small, but must not slow the skipping.
+        `filtered` has their indices, and `limit` is the most events that could be leased. A rate or
+        a member's credit can keep each batch small, but must not slow the skipping of a large
+        expired backlog. So after `_SWEEP_AFTER` small batches, this starts a sweep.
         """
         if (limit if group.limiter is None else len(positions)) < _STEP:
             group.passed += 1
-        # Before a sweep, a key loses its turn, so that its ended events hold up no other key.
+        # A skipped event normally costs its key no turn. It does when a sweep is about to start, so
+        # that a key with many ended events holds up no other key.
         if isinstance(group.queue, FairQueue) and 0 < group.passed < _SWEEP_AFTER:
             indices = (*filtered.expired, *filtered.skipped)
             group.queue.return_turns(positions[i] for i in indices if i < len(positions))
@@ -182,9 +207,12 @@ class Sender:
             self._spawn(partial(self._sweep, group, start, min(end, start + _SWEEP_EVENTS)))
 
     async def _sweep(self, group: Group, start: int, stop: int) -> None:
-        """Skip the undeliverable events that wait in `[start, stop)`. The group gets none meanwhile."""
+        """Read the waiting events in `[start, stop)` together, and skip the undeliverable ones.
+
+        The group gets no deliveries meanwhile.
+        """
         waiting = group.queue.waiting(start, stop)
-        with suppress(WalError):  # The read for their delivery reports it.
+        with suppress(WalError):  # The read for the delivery will report the error.
             if waiting:
                 _, pages = await self._events.at_positions(
                     list(waiting), READ_BYTES, skip_lost=True

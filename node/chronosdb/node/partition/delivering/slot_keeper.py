@@ -45,11 +45,12 @@ class SlotKeeper:
             member.wake()
 
     def _freed(self, member_id: int) -> None:
+        """Free the slots of a member whose leases have ended, and wake the partitions that wait."""
         if (holder := self._holders.get(member_id)) is None:
             return
         member, slots, counted = holder
         held = self._queue.in_flight(member_id)
-        if held >= counted:  # These were leases that `count` has not seen.
+        if held >= counted:  # The ended leases were never counted.
             return
         slots.end(counted - held, self._host.clock.monotonic_ms())
         if held:
@@ -59,7 +60,11 @@ class SlotKeeper:
         member.wake()
 
     def _review(self) -> None:
-        """Ask for the events that members will not start soon, and watch those that may yet."""
+        """Ask members to hand back the events that they will not start soon.
+
+        A member that holds more than its declared slots, but is still quick, is checked again
+        later.
+        """
         now_ms = self._host.clock.monotonic_ms()
         for member, slots, counted in list(self._holders.values()):
             if slots.has_surplus(now_ms):

@@ -1,17 +1,19 @@
 """Sends a member no more events than it can start soon (guarantee I30).
 
-An event that waits in a member's buffer holds up its key, or has left its key's turns and its group's
-rate behind. So a keyed, fair or rate-limited group fills only a member's *slots*: the calls that it
-makes at the same time. A member with quick handlers is also sent what it will start in the next
-moments, so that it never waits for the network. If its handlers turn slow, it is asked to hand those
-events back.
+An event that waits in a member's buffer holds up its key in a keyed group. In a fair or
+rate-limited group, it would later start regardless of turns and rate. Such groups therefore fill
+only a member's *slots*: the number of handlers that it runs at the same time.
+
+A member with quick handlers is also sent the events that it will start in the next moments, so that
+it never waits for the network. If its handlers turn slow, it is asked to hand those events back.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-#: A member may hold as many further events as it has finished in the last one or two such periods.
+#: A member may hold as many events as it has finished in this period and the one before, if that is
+#: more than its slots.
 _PERIOD_MS: Final = 50
 
 
@@ -24,7 +26,7 @@ class Slots:
 
     def __init__(self, least: int) -> None:
         self.least = least
-        #: False while its group has no use for the limit.
+        #: Whether the member's group limits it to its slots.
         self.is_enforced = False
         self.held = 0
         self._count = least
@@ -34,7 +36,10 @@ class Slots:
         self._ended_before = 0
 
     def room(self, now_ms: float, *, is_idle: bool) -> int:
-        """Return how many more events the member may be sent."""
+        """Return how many more events the member may be sent.
+
+        A member that is idle although it is at its limit may be sent as many again as it holds.
+        """
         room = self._limit(now_ms) - self.held
         if room > 0:
             return room
@@ -47,7 +52,10 @@ class Slots:
         return self.held > self.least
 
     def begin_delivery(self, now_ms: float) -> None:
-        """Note that an idle member is being sent events. At its limit, it must have more slots."""
+        """Note that an idle member is being sent events.
+
+        If it is idle at its limit, it has more slots than we assumed, so the estimate doubles.
+        """
         if self.held >= self._limit(now_ms):
             self._count = 2 * self.held
 
@@ -62,15 +70,17 @@ class Slots:
         self._ended += count
 
     def slow_down(self) -> None:
-        """Note that the member has handed events back, so that it holds as many as it can start."""
+        """Assume no more slots than the member still holds, because it has handed events back."""
         self._count = max(self.least, min(self._count, self.held))
         self._ended = 0
         self._ended_before = 0
 
     def _limit(self, now_ms: float) -> int:
+        """Return the most events that the member may hold: its slots, or more if it is quick."""
         return max(self._count, self._recently_ended(now_ms))
 
     def _recently_ended(self, now_ms: float) -> int:
+        """Count the leases that ended in the present period and the one before."""
         age = now_ms // _PERIOD_MS - self._period
         if age == 0:
             return self._ended + self._ended_before

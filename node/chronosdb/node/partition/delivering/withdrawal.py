@@ -1,13 +1,16 @@
 """Withdraws fired events from the groups that have not started them.
 
-An event that no group has started is withdrawn *everywhere*, which includes the groups that are
-created or reset later. Otherwise it is settled in each group that has not started it. The open
-queues give the events up at once, and a queue that opens before the commit does so when it opens.
+A request first makes a `Plan`, and then writes it. An event that no group has started is withdrawn
+*everywhere*, which includes groups that are created or reset later. Any other event is settled in
+each group that has not started it. The open queues give the events up at once, and a queue that
+opens before the commit does so when it opens.
 
-A withdrawal may also stop waiting retries. An erasure withdraws everywhere, whatever has started.
+A withdrawal may also stop waiting retries. An erasure withdraws events everywhere, even if they
+have started.
 
 After a reset, and on a new leader until all members have reported their leases, consumers may hold
-events that no queue knows of. None of those is withdrawn, for at most one ack timeout.
+events that no queue knows of. A request to withdraw such an event is refused, for at most one ack
+timeout.
 """
 
 from __future__ import annotations
@@ -44,16 +47,16 @@ _WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReas
 class Plan:
     """The effect of a withdrawal on some positions."""
 
-    #: Those that no group has started.
+    #: The positions that no group has started.
     everywhere: RunSet
-    #: Those that each group gives up now, by the reason.
+    #: The positions that each group gives up now, by group name and reason.
     by_group: dict[tuple[str, SettleReason], RunSet] = field(default_factory=dict)
-    #: Those that some group had given up before.
+    #: The positions that some group had already given up in an earlier withdrawal.
     earlier: RunSet = field(default_factory=RunSet)
 
     @property
     def nbytes(self) -> int:
-        """The most that its record takes."""
+        """An upper bound on the size of the plan's record."""
         parts = [
             ("", self.everywhere),
             *((name, runs) for (name, _), runs in self.by_group.items()),
@@ -79,7 +82,7 @@ class Withdrawals:
         self._turn = trio.Lock()
         #: The plan that is being written, and its result.
         self._writing: tuple[Plan, Future[ChronosError | None]] | None = None
-        #: For a group whose leases were lost: the events that it may hold, and since when.
+        #: For each group whose leases are unknown: the events that it may hold, and since when.
         self._lost = {
             name: (maybe_leased(saved.roster, committer.end_position), clock.monotonic_ms())
             for name, saved in state.groups.items()
@@ -89,15 +92,19 @@ class Withdrawals:
     def lose_leases(self, name: str) -> None:
         """Record that a group's members may hold deliveries which its queue does not know of."""
         if len(self._lost) > 2 * len(groups := self._state.groups):  # Forget deleted groups.
-            self._lost = {one: lost for one, lost in self._lost.items() if one in groups}
+            self._lost = {known: lost for known, lost in self._lost.items() if known in groups}
         fired = maybe_leased(None, self._committer.end_position)
         self._lost[name] = fired, self._clock.monotonic_ms()
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[set[str]]:
-        """Wait for earlier withdrawals. Yield a set of groups that get no deliveries meanwhile."""
+        """Wait for earlier withdrawals, and exclude later ones while the block runs.
+
+        The caller may add group names to the set that is yielded. Those groups get no deliveries
+        until the plan is submitted or the block ends.
+        """
         async with self._turn:
-            if self._writing is not None:  # Its request was cancelled.
+            if self._writing is not None:  # Left by a request that was cancelled.
                 await self._writing[1].get()
             try:
                 yield self._dispatcher.sender.held
@@ -117,7 +124,10 @@ class Withdrawals:
     def plan(
         self, positions: RunSet, ack_timeout_ms: Callable[[str], int], exempt: Collection[str]
     ) -> Plan:
-        """Work out the withdrawal of nearby positions. The `exempt` groups count as having started.
+        """Work out from which groups `positions` can be withdrawn. Nothing is changed.
+
+        The whole range between the first and the last is examined, so they should lie close
+        together. The `exempt` groups count as having started the events.
 
         Raises:
             Overloaded: a consumer may hold one of the events under a lease that was lost.
@@ -140,7 +150,11 @@ class Withdrawals:
         return plan
 
     def stop_retries(self, plan: Plan, name: str, positions: RunSet, ack_timeout_ms: int) -> None:
-        """Add to a plan the retries that wait in a group. Raises Overloaded, as `plan` does."""
+        """Add to a plan the `positions` that wait for a retry in a group.
+
+        Raises:
+            Overloaded: a retry is due, and so may be running under a lease that was lost.
+        """
         queue = self._dispatcher.queue(name)
         now_ms = self._clock.now_ms()
         following = queue.next_retries if queue else self._state.groups[name].retries.following
@@ -154,7 +168,7 @@ class Withdrawals:
         plan.add(name, SettleReason.STOPPED, [*waiting, *due])
 
     def stop_successor(self, plan: Plan, name: str, position: int, ack_timeout_ms: int) -> None:
-        """Add to a plan a dead letter that was retried for a group, unless it is running."""
+        """Add to a plan the event that retries a group's dead letter, unless it is running."""
         own = RunSet([(position, position + 1)])
         fresh = RunSet(self.untouched(name, position, position + 1))
         self._check_leases(name, fresh, ack_timeout_ms)
@@ -165,7 +179,7 @@ class Withdrawals:
                 plan.earlier.add(position, position + 1)
 
     def plan_erasure(self, positions: RunSet, exempt: Collection[str]) -> Plan:
-        """Work out the end of all deliveries of some positions, except in the `exempt` groups."""
+        """Plan to withdraw `positions` everywhere, even if started, except in `exempt` groups."""
         plan = Plan(positions)
         for name in sorted(self._state.groups.keys() - exempt):
             cursor = self._state.groups[name].cursor
@@ -174,7 +188,11 @@ class Withdrawals:
         return plan
 
     async def write(self, plan: Plan) -> None:
-        """Carry out a plan that was made since the last `await`, and wait until that is durable."""
+        """Carry out a plan, and wait until its record is committed.
+
+        There must be no `await` between making the plan and this call, or a delivery could outdate
+        it. The open queues give the events up before this first waits.
+        """
         done = Future[ChronosError | None]()
         groups = self._state.groups
         opened = [
@@ -204,11 +222,15 @@ class Withdrawals:
             raise error
 
     def _resume(self) -> None:
+        """Resume deliveries to the groups that were held for the withdrawal."""
         self._dispatcher.sender.held.clear()
         self._dispatcher.wake()
 
     def unknown_for_ms(self, name: str, positions: RunSet, ack_timeout_ms: int) -> int:
-        """Return for how long a group's consumers may still hold some positions under lost leases."""
+        """Return for how long a group's consumers may still hold any of `positions` unknown to us.
+
+        The result is 0 once all members have reported their leases, or those have timed out.
+        """
         group = self._dispatcher.opened(name)
         if name not in self._lost or (group is not None and group.grace.is_complete):
             return 0
@@ -219,6 +241,7 @@ class Withdrawals:
         return left_ms if left_ms > 0 and _common(unknown, positions) else 0
 
     def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
+        """Raise Overloaded if a consumer may hold one of the `fresh` events under a lost lease."""
         if left_ms := self.unknown_for_ms(name, fresh, ack_timeout_ms):
             raise Overloaded(
                 f"a consumer of group {name!r} may have received the event before a restart,"
@@ -245,4 +268,5 @@ def _unstarted(own: Collection[Mark]) -> RunSet:
 
 
 def _common(positions: RunSet, runs: Iterable[Run]) -> RunSet:
+    """Return the positions that are in both `positions` and `runs`."""
     return RunSet(part for run in runs for part in positions.overlaps(*run))
