@@ -20,6 +20,7 @@ _PARTS: Final = (
     ("/trio/testing/", ""),
     ("/random.py", ""),
     ("/chronosdb/client/", "client"),
+    ("/chronosdb/common/", "wire"),
     ("/chronosdb/wire/", "wire"),
     ("/chronosdb/", "node"),
 )

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from chronosdb.wire import arguments as a
+from chronosdb.common import arguments as a
 from chronosdb.wire.errors import InvalidArgument
 from tests.client.fake_node import WALL_MS
 

@@ -14,10 +14,10 @@ from typing import Final
 import msgspec
 import trio
 
+from chronosdb.common.tls import client_context, server_context
 from chronosdb.node.peers.frames import BadFrame, FrameReader
 from chronosdb.node.peers.handshake import Hello
 from chronosdb.node.peers.streams import read_frame
-from chronosdb.wire.tls import client_context, server_context
 
 _READ_BYTES: Final = 256 * 1024
 _HELLO = msgspec.msgpack.Decoder(Hello)

@@ -16,7 +16,7 @@ import pytest
 import trio
 
 from chronosdb.client import connect
-from chronosdb.wire.tls import client_context
+from chronosdb.common.tls import client_context
 from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
 from tests.support.pki import Pki

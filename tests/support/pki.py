@@ -9,7 +9,7 @@ from pathlib import Path
 from chronosdb.client.certificates import Authority, new_ca
 from chronosdb.client.cli.cluster_files import replace_files
 from chronosdb.client.cli.cluster_secrets import pair_files
-from chronosdb.wire.tls import client_context
+from chronosdb.common.tls import client_context
 
 DAY_MS = 86_400_000
 

@@ -14,6 +14,7 @@ ROOT = Path(__file__).parents[2]
 SOURCE_FOLDERS = ("client", "node", "raft", "sched", "wal")
 PACKAGES = (
     "client/chronosdb/client",
+    "client/chronosdb/common",
     "client/chronosdb/contrib",
     "client/chronosdb/wire",
     "node/chronosdb/node",

@@ -22,12 +22,21 @@ def test_each_package_is_typed(package: str) -> None:
     assert (ROOT / package / "py.typed").exists()
 
 
-# The node package is an application and exports no names.
-@pytest.mark.parametrize("package", [name for name in PACKAGES if not name.endswith("node")])
+# The node is an application and `common` is internal, so they export no names.
+@pytest.mark.parametrize(
+    "package", [name for name in PACKAGES if not name.endswith(("node", "common"))]
+)
 def test_exported_names_exist_and_are_unique(package: str) -> None:
     module = import_module(package.partition("/")[2].replace("/", "."))
     assert sorted(set(module.__all__)) == sorted(module.__all__)
     assert [name for name in module.__all__ if not hasattr(module, name)] == []
+
+
+@pytest.mark.parametrize(
+    "name", sorted(path.stem for path in (ROOT / "client/chronosdb/wire/moved").glob("[!_]*.py"))
+)
+def test_a_moved_module_keeps_its_released_name(name: str) -> None:
+    assert import_module(f"chronosdb.wire.{name}") is import_module(f"chronosdb.common.{name}")
 
 
 def test_every_module_has_a_docstring() -> None:

@@ -37,7 +37,10 @@ from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
 from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
-from chronosdb.wire.bulk import CancelPeriod
+from chronosdb.common.bulk import CancelPeriod
+from chronosdb.common.retention import RetentionWarning
+from chronosdb.common.reuse import check_reuse
+from chronosdb.common.time_warning import ImplausibleTimeWarning
 from chronosdb.wire.errors import (
     AuthError,
     ChronosError,
@@ -73,9 +76,6 @@ from chronosdb.wire.messages import (
     WebhookStatus,
     WorkerInfo,
 )
-from chronosdb.wire.retention import RetentionWarning
-from chronosdb.wire.reuse import check_reuse
-from chronosdb.wire.time_warning import ImplausibleTimeWarning
 
 __all__ = [
     "Access",

@@ -1,3 +1,3 @@
-"""The released import path of `chronosdb.wire.arguments`."""
+"""The released import path of `chronosdb.common.arguments`."""
 
-from chronosdb.wire.arguments import *  # noqa: F403
+from chronosdb.common.arguments import *  # noqa: F403

@@ -60,9 +60,8 @@ from chronosdb.client.results import (
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
-from chronosdb.wire import Event, bulk
-from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import (
+from chronosdb.common import bulk
+from chronosdb.common.arguments import (
     BUFFER_BYTES,
     check_acks,
     check_buffer_bytes,
@@ -81,8 +80,14 @@ from chronosdb.wire.arguments import (
     span_ms,
     time_ms,
 )
+from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
+from chronosdb.common.json_payload import NO_JSON, payload_of
+from chronosdb.common.retention import RetentionWarning, window_warning
+from chronosdb.common.reuse import check_reuse, transact_kind
+from chronosdb.common.time_warning import warn_if_implausible
+from chronosdb.wire import Event
+from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
 from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode, Until
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import (
@@ -95,7 +100,6 @@ from chronosdb.wire.event import (
     check_key,
     check_message_id,
 )
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
     MAX_BATCH_EVENTS,
     MAX_CREDITS,
@@ -114,9 +118,6 @@ from chronosdb.wire.messages import (
     NodeStats,
     TopicInfo,
 )
-from chronosdb.wire.retention import RetentionWarning, window_warning
-from chronosdb.wire.reuse import check_reuse, transact_kind
-from chronosdb.wire.time_warning import warn_if_implausible
 
 T = TypeVar("T")
 

@@ -22,8 +22,8 @@ from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
 from chronosdb.client.runtime.wall_clock import WallClock
+from chronosdb.common.arguments import check_text, check_timeout
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_text, check_timeout
 from chronosdb.wire.errors import Timeout
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS, PROTOCOL_VERSION

@@ -11,8 +11,8 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
+from chronosdb.common.bulk import PendingFilter, Step
 from chronosdb.wire import messages as m
-from chronosdb.wire.bulk import PendingFilter, Step
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 

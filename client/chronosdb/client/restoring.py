@@ -1,3 +1,3 @@
-"""The released import path of `chronosdb.wire.bulk`."""
+"""The released import path of `chronosdb.common.bulk`."""
 
-from chronosdb.wire.bulk import *  # noqa: F403
+from chronosdb.common.bulk import *  # noqa: F403

@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
+from chronosdb.common.bulk import RestoreResult as RestoreResult  # noqa: PLC0414
+from chronosdb.common.json_payload import decode_json
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
-from chronosdb.wire.bulk import RestoreResult as RestoreResult  # noqa: PLC0414
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.choices import EventState
 from chronosdb.wire.event import MetaValue
-from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.text import text_id
 

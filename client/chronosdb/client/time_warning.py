@@ -1,3 +1,3 @@
-"""The released import path of `chronosdb.wire.time_warning`."""
+"""The released import path of `chronosdb.common.time_warning`."""
 
-from chronosdb.wire.time_warning import *  # noqa: F403
+from chronosdb.common.time_warning import *  # noqa: F403

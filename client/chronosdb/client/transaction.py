@@ -13,9 +13,11 @@ from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.arguments import check_count, check_name, due_time
+from chronosdb.common.json_payload import NO_JSON, payload_of
+from chronosdb.common.reuse import Reuse, check_reuse
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_count, check_name, due_time
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.choices import IfPending, Until
 from chronosdb.wire.effects import Verb, check_transaction_size, packed
@@ -30,10 +32,8 @@ from chronosdb.wire.event import (
     check_key,
     check_message_id,
 )
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.meta import encode_meta
-from chronosdb.wire.reuse import Reuse, check_reuse
 from chronosdb.wire.text import text_id
 
 #: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.

@@ -17,7 +17,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from chronosdb.client.worker.decoding import decoder
-from chronosdb.wire.json_payload import payload_of
+from chronosdb.common.json_payload import payload_of
 from tests.support.soak import soak_after
 
 #: Each type with JSON values, of which the last is invalid.

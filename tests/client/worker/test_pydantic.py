@@ -14,7 +14,7 @@ from typing_extensions import TypedDict
 
 from chronosdb.client import InvalidArgument, Worker
 from chronosdb.client.worker.decoding import decoder
-from chronosdb.wire.json_payload import payload_of
+from chronosdb.common.json_payload import payload_of
 
 
 class Paid(BaseModel):

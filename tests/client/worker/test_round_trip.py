@@ -17,7 +17,7 @@ import typing_extensions
 from annotated_types import MinLen
 
 from chronosdb.client.worker.decoding import decoder
-from chronosdb.wire.json_payload import payload_of
+from chronosdb.common.json_payload import payload_of
 from tests.support.soak import soak_after
 
 

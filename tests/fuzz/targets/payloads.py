@@ -10,9 +10,9 @@ import msgspec
 import pydantic
 
 from chronosdb.client.worker.decoding import decoder
+from chronosdb.common.json_payload import payload_of
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.task_identity import Identity, is_schedule, task_headers
-from chronosdb.wire.json_payload import payload_of
 from tests.fuzz.plain import mutate_json
 from tests.fuzz.target import Feature, Target
 

@@ -23,6 +23,7 @@ from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.publishing.columns import columns_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.node.api.auth.grants import Grant
 from chronosdb.node.configuration.config import load_config, render_config
 from chronosdb.node.configuration.settings import ConfigError
@@ -32,7 +33,6 @@ from chronosdb.sched.cron import CronPattern
 from chronosdb.sched.recurrence import TIME_MAX_MS
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
-from chronosdb.wire.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_CRON_CHARS
 from chronosdb.wire.replay_token import Token, decode_token, encode_token

@@ -14,7 +14,7 @@ from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.replication.messages import Trust
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
-from tests.node.groups.test_erasure import CANARY, finished, holders
+from tests.node.events.test_erasure import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, HOW, NODE
 from tests.node.partition.test_key_index import FAR_MS, reopen, state
 from tests.support.fixtures import fixture_of, parts_of

@@ -11,10 +11,10 @@ import pytest
 import trio
 
 from chronosdb.client import ConnectionLost, InvalidArgument, TlsError, connect
+from chronosdb.common.tls import client_context
 from chronosdb.node.configuration.config import Config, ConfigError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.tls.node_tls import NodeTls
-from chronosdb.wire.tls import client_context
 from tests.support.in_process import START_MS, Broker, broker
 from tests.support.pki import DAY_MS
 

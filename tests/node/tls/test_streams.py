@@ -9,12 +9,12 @@ from random import Random
 import pytest
 import trio
 
+from chronosdb.common.tls import client_context
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
 from chronosdb.node.tls.node_tls import NodeTls
-from chronosdb.wire.tls import client_context
 
 
 def node_tls(pki, **settings) -> NodeTls:

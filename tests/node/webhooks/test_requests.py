@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict
+from chronosdb.common.tls import TlsSession
 from chronosdb.node.configuration.origins import ORIGINS
 from chronosdb.node.frontends.webhooks import link
 from chronosdb.node.tls.streams import TlsStream
 from chronosdb.wire.errors import TlsError
-from chronosdb.wire.tls import TlsSession
 from tests.support.pki import Pki
 from tests.support.webhooks import ADDRESS, URL, after, hooked, letters, problems, publish
 

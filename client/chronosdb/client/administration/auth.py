@@ -8,8 +8,9 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.arguments import check_count, check_name, check_text, span_ms
+from chronosdb.common.tokens import hash_token, new_token
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import (
@@ -19,7 +20,6 @@ from chronosdb.wire.limits import (
     MAX_REASON_CHARS,
 )
 from chronosdb.wire.messages import Access, RoleInfo, UserInfo
-from chronosdb.wire.tokens import hash_token, new_token
 
 _LIFETIME_MAX_MS: Final = 36_600 * 86_400_000
 _LIMIT_MAX: Final = 1_000_000_000

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from chronosdb.client.network.cluster import Cluster
+from chronosdb.common.arguments import check_count, check_name, check_text
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_count, check_name, check_text
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_PARTITIONS_PER_TOPIC, MAX_REPLICATION
 from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 

@@ -23,14 +23,14 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
 from chronosdb.client.topics import Topics
+from chronosdb.common.arguments import check_count, check_name, check_rate, time_ms
+from chronosdb.common.json_payload import decode_json
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.event import MessageId, MetaValue, Time, check_message_id
-from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.letters import (
     ORIGINAL_ID,
     REDRIVE_PREFIX,

@@ -12,8 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import (
+from chronosdb.common.arguments import (
     check_count,
     check_name,
     check_text,
@@ -21,9 +20,10 @@ from chronosdb.wire.arguments import (
     span_ms,
     time_ms,
 )
+from chronosdb.common.json_payload import NO_JSON, payload_of
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, Duration, Key, Meta, MetaValue, Time, check_key
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
     MAX_CRON_CHARS,
     MAX_PREVIEW,

@@ -6,8 +6,8 @@ import datetime as dt
 from typing import Final
 
 from chronosdb.client.administration.schedules import catch_up_of
-from chronosdb.wire.arguments import check_text, schedule_runs, span_ms
-from chronosdb.wire.cron_spellings import standard_cron
+from chronosdb.common.arguments import check_text, schedule_runs, span_ms
+from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CRON_CHARS

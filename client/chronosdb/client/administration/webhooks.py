@@ -9,14 +9,14 @@ from typing import Final, Literal, TypedDict, Unpack
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import (
+from chronosdb.common.arguments import (
     check_name,
     check_start,
     span_ms,
     webhook_credentials,
     webhook_settings,
 )
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
 from chronosdb.wire.limits import MAX_DELAY_MS

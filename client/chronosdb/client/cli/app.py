@@ -20,8 +20,8 @@ from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.plugins import load_command
 from chronosdb.client.runtime.log_queue import print_error
 from chronosdb.client.runtime.standard_streams import open_closed_streams
-from chronosdb.wire.retention import RetentionWarning
-from chronosdb.wire.time_warning import ImplausibleTimeWarning
+from chronosdb.common.retention import RetentionWarning
+from chronosdb.common.time_warning import ImplausibleTimeWarning
 
 _PLUGINS: Final = "chronosdb.commands"
 _PACKAGE: Final = "chronosdb.client.cli"

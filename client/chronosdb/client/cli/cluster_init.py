@@ -20,7 +20,7 @@ from chronosdb.client.cli.cluster_files import (
 from chronosdb.client.cli.cluster_secrets import check_hosts, security_files
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.values import HomePath, parsed_by
-from chronosdb.wire.arguments import check_name
+from chronosdb.common.arguments import check_name
 
 
 @click.command(cls=Command)

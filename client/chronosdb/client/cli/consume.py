@@ -24,7 +24,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
 )
 from chronosdb.client.joining import join_group
-from chronosdb.wire.arguments import MODES
+from chronosdb.common.arguments import MODES
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.limits import MAX_CREDITS
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from chronosdb.common.tls import client_context
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.tls import client_context
 
 _FILE_CHARS_MAX: Final = 65_536
 

@@ -8,7 +8,7 @@ from typing import Final
 import click
 
 from chronosdb.client.runtime.errors import leaf_exceptions
-from chronosdb.wire.advice import reworded
+from chronosdb.common.advice import reworded
 from chronosdb.wire.errors import ChronosError
 
 

@@ -22,7 +22,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
     struct_json,
 )
-from chronosdb.wire.arguments import MODES, check_group_settings
+from chronosdb.common.arguments import MODES, check_group_settings
 from chronosdb.wire.choices import Mode
 
 

@@ -30,7 +30,7 @@ from chronosdb.client.cli.time_options import (
     tz_option,
 )
 from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
-from chronosdb.wire.bulk import OVERDUE_CHOICES, Overdue, check_cancel_id
+from chronosdb.common.bulk import OVERDUE_CHOICES, Overdue, check_cancel_id
 from chronosdb.wire.times import parse_delay_ms
 
 F = TypeVar("F", bound=Callable[..., object])

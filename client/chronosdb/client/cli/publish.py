@@ -19,10 +19,10 @@ from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, t
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire.arguments import ACKS, span_ms
+from chronosdb.common.arguments import ACKS, span_ms
+from chronosdb.common.reuse import check_reuse
 from chronosdb.wire.choices import AckLevel, IfPending, Until
 from chronosdb.wire.limits import MAX_DELAY_MS
-from chronosdb.wire.reuse import check_reuse
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms
 

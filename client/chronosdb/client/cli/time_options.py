@@ -9,7 +9,7 @@ import click
 
 from chronosdb.client.cli.values import parsed_by
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire.arguments import STARTS
+from chronosdb.common.arguments import STARTS
 from chronosdb.wire.times import MissingZone, parse_time_ms
 from chronosdb.wire.zones import parse_zone
 

@@ -10,7 +10,7 @@ from chronosdb.client import TopicInfo
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
-from chronosdb.wire.arguments import ACKS
+from chronosdb.common.arguments import ACKS
 from chronosdb.wire.limits import MAX_REPLICATION
 
 _REPLICAS: Final = click.IntRange(1, MAX_REPLICATION)

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import click
 
-from chronosdb.wire.arguments import check_setting
+from chronosdb.common.arguments import check_setting
 from chronosdb.wire.epoch import format_time as format_time  # noqa: PLC0414 - re-exported
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.text import quoted

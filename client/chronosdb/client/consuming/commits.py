@@ -26,6 +26,7 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.transaction import EffectList, warn_of_dropped
+from chronosdb.common.reuse import transact_kind
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     AuthError,
@@ -38,7 +39,6 @@ from chronosdb.wire.errors import (
     Timeout,
 )
 from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
-from chronosdb.wire.reuse import transact_kind
 
 #: The limits of a merged request. They keep it valid even if each effect has its own topic.
 _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS

@@ -12,7 +12,7 @@ from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.outcomes import Verdict, verdict
 from chronosdb.client.transaction import TransactionBlock
-from chronosdb.wire.arguments import span_ms
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire.errors import ChronosError, LeaseLost
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_EXTEND_MS

@@ -7,8 +7,8 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from chronosdb.client.consuming.read_batch import ReadBatch
+from chronosdb.common.json_payload import decode_json
 from chronosdb.wire.event import MetaValue
-from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.meta import decode_meta
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from traceback import format_exception_only
 from typing import NamedTuple
 
-from chronosdb.wire.arguments import span_ms
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.messages import ErrorTrace

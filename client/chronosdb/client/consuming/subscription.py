@@ -25,7 +25,7 @@ from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.transaction import EffectList, TransactionBlock
-from chronosdb.wire.arguments import check_count, check_credits, span_ms
+from chronosdb.common.arguments import check_count, check_credits, span_ms
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CREDITS, MAX_DELAY_MS

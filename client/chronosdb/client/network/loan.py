@@ -24,10 +24,10 @@ from chronosdb.client.runtime.asyncio_stream import AsyncioStream
 from chronosdb.client.runtime.errors import stream_errors, to_failed
 from chronosdb.client.runtime.seams import drop_in_forks
 from chronosdb.client.runtime.threads import loop_scheduler
+from chronosdb.common.tls import TlsSession
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost
 from chronosdb.wire.frames import LENGTH_BYTES
-from chronosdb.wire.tls import TlsSession
 from chronosdb.wire.unreadable import UNREADABLE
 
 R = TypeVar("R", bound=m.Answer)

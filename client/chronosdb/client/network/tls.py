@@ -12,8 +12,8 @@ import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
+from chronosdb.common.tls import TlsSession, client_context, is_tls
 from chronosdb.wire.errors import InvalidArgument, TlsError
-from chronosdb.wire.tls import TlsSession, client_context, is_tls
 
 #: The `tls` argument of `connect`.
 Tls: TypeAlias = bool | str | os.PathLike[str] | ssl.SSLContext | None

@@ -23,11 +23,11 @@ from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_e
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.arguments import as_seconds
+from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.wire import Event
-from chronosdb.wire.arguments import as_seconds
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 
 #: Concurrent batches per partition.
 _IN_FLIGHT: Final = 4

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from chronosdb.common.arguments import check_name
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_name
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import MessageId, Meta, check_message_id
 from chronosdb.wire.messages.events import MAX_GUARD_IDS

@@ -8,10 +8,10 @@ from typing import Final
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.arguments import check_name, due_time, expiry_time
+from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.wire import Event
-from chronosdb.wire.arguments import check_name, due_time, expiry_time
 from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.meta import encode_meta
 
 _SEAMS: Final = Seams()

@@ -30,12 +30,12 @@ from chronosdb.client.publishing.shared_frames import (
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
+from chronosdb.common.arguments import check_text
+from chronosdb.common.reuse import REPLACE, Reuse
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_text
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
-from chronosdb.wire.reuse import REPLACE, Reuse
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, get_args
 
-from chronosdb.wire.arguments import check_count, check_name, time_ms
+from chronosdb.common.arguments import check_count, check_name, time_ms
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Key, Time, check_key
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC

@@ -17,7 +17,7 @@ from chronosdb.client.replay.merge import Merge
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
 from chronosdb.client.topics import Topics
-from chronosdb.wire.arguments import check_count
+from chronosdb.common.arguments import check_count
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS
 from chronosdb.wire.messages import ReplayPlace

@@ -18,7 +18,7 @@ from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
-from chronosdb.wire.arguments import span_ms
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_REPLAYS

@@ -34,13 +34,13 @@ from chronosdb.client.sync.tail import SyncTail
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
-from chronosdb.wire.arguments import BUFFER_BYTES, check_acks, check_name
+from chronosdb.common.arguments import BUFFER_BYTES, check_acks, check_name
+from chronosdb.common.json_payload import NO_JSON, payload_of
+from chronosdb.common.reuse import check_reuse
 from chronosdb.wire.choices import AckLevel, IfPending, Mode, Until
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
-from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.messages import TopicInfo
-from chronosdb.wire.reuse import check_reuse
 
 
 def connect(

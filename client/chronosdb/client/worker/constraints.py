@@ -26,7 +26,7 @@ from chronosdb.client.worker.type_parts import (
     needs_pydantic,
     parts_of,
 )
-from chronosdb.wire.pydantic_values import pydantic_adapter
+from chronosdb.common.pydantic_values import pydantic_adapter
 
 #: Validates a value and returns it, as changed by any validators. Raises ValueError.
 Check: TypeAlias = Callable[[Any], Any]

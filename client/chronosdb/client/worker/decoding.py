@@ -23,7 +23,7 @@ from chronosdb.client.worker.type_parts import (
     parts_of,
     shadowed_fields,
 )
-from chronosdb.wire.pydantic_values import (
+from chronosdb.common.pydantic_values import (
     by_name,
     cached_adapter,
     is_pydantic_type,

@@ -18,7 +18,7 @@ from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
 from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
-from chronosdb.wire.arguments import (
+from chronosdb.common.arguments import (
     BUFFER_BYTES,
     check_buffer_bytes,
     check_count,
@@ -27,8 +27,8 @@ from chronosdb.wire.arguments import (
     check_name,
     span_ms,
 )
+from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import Mode
-from chronosdb.wire.controls import check_control
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
 

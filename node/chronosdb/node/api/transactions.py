@@ -12,12 +12,13 @@ from typing import Final
 
 import trio
 
+from chronosdb.common.reuse import Reuse
 from chronosdb.node.api.events import encode_placement
 from chronosdb.node.api.gathering import Gatherings
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time, timeout_error
-from chronosdb.node.groups.superseding import Superseder
+from chronosdb.node.events.superseding import Superseder
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.relay_records import Entry, entries_of
 from chronosdb.node.partition.writing.deadlines import check_wait
@@ -35,7 +36,6 @@ from chronosdb.wire.effects import CHANGES, Effects, Verb, check_transaction_siz
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_DELAY_MS
 from chronosdb.wire.messages.transactions import MAX_LISTED_DROPS
-from chronosdb.wire.reuse import Reuse
 
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0

@@ -40,6 +40,11 @@ from chronosdb.node.datadir.clock_file import ClockFile
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
+from chronosdb.node.events.dead_letters import DeadLetters
+from chronosdb.node.events.erasure import Eraser
+from chronosdb.node.events.stories import Stories
+from chronosdb.node.events.superseding import Superseder
+from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
@@ -49,16 +54,11 @@ from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import ControlAdmin
-from chronosdb.node.groups.dead_letters import DeadLetters
-from chronosdb.node.groups.erasure import Eraser
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
-from chronosdb.node.groups.pull_server import PullServer
-from chronosdb.node.groups.puller import Puller
+from chronosdb.node.groups.pulling.puller import Puller
+from chronosdb.node.groups.pulling.server import PullServer
 from chronosdb.node.groups.steering import Steering
-from chronosdb.node.groups.stories import Stories
-from chronosdb.node.groups.superseding import Superseder
-from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
 from chronosdb.node.health.late_node import late_node

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from chronosdb.common.tls import client_context
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.webhooks.admin import WebhookAdmin
@@ -29,7 +30,6 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.tls import client_context
 
 if TYPE_CHECKING:
     from chronosdb.node.frontends.webhooks.senders import Senders

@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 import trio
 
+from chronosdb.common.retention import window_warning
 from chronosdb.node.broker.dead_letters import DeadLetterPublisher
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
@@ -53,7 +54,6 @@ from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.retention import window_warning
 
 logger = logging.getLogger(__name__)
 

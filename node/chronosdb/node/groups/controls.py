@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from chronosdb.common.controls import RATES, check_controls
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.leaders import request_leaders
@@ -19,7 +20,6 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import KEY_CONTROLS, FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
-from chronosdb.wire.controls import RATES, check_controls
 from chronosdb.wire.errors import InvalidArgument, Overloaded
 from chronosdb.wire.messages import GroupControls
 

@@ -11,6 +11,8 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast
 
 import trio
 
+from chronosdb.common.retention import CLEANUP
+from chronosdb.common.reuse import REPLACE, Reuse
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.delivering.fork import Fork
@@ -71,8 +73,6 @@ from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
-from chronosdb.wire.retention import CLEANUP
-from chronosdb.wire.reuse import REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent
 
 

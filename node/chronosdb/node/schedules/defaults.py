@@ -6,10 +6,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.node.schedules.schedule import Plan
 from chronosdb.raft import ScheduleInfo
 from chronosdb.wire import messages as m
-from chronosdb.wire.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.schedules import AUTO
 

@@ -12,10 +12,10 @@ from typing import Final
 
 import trio
 
+from chronosdb.common.tls import client_context, pinned_context, server_context
 from chronosdb.node.configuration.config import Config, ConfigError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.tls import client_context, pinned_context, server_context
 
 logger = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 import trio
 from typing_extensions import override
 
+from chronosdb.common.tls import TlsSession
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.runtime.environment import Environment, Listeners, Network
 from chronosdb.node.tls.files import TlsFiles
 from chronosdb.node.tls.streams import Acceptor, TlsListener, TlsStream
 from chronosdb.wire.errors import TlsError
-from chronosdb.wire.tls import TlsSession
 
 logger = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ from typing import Final, final
 import trio
 from typing_extensions import override
 
+from chronosdb.common.tls import TlsSession, is_tls
 from chronosdb.node.runtime.poller import Defer
 from chronosdb.node.runtime.streams import Receiver, Stream
 from chronosdb.wire.errors import TlsError
-from chronosdb.wire.tls import TlsSession, is_tls
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.writing import producers
 from tests.node.backup.support import source
-from tests.node.groups.test_erasure import CANARY, finished, holders
+from tests.node.events.test_erasure import CANARY, finished, holders
 from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.partition.support import HOW
 from tests.node.partition.test_key_index import reopen

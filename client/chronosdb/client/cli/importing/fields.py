@@ -13,7 +13,7 @@ from msgspec import UNSET, Raw, UnsetType
 from chronosdb.client.cli.importing.options import DEFAULTS, META_PREFIX, ReadOptions
 from chronosdb.client.cli.importing.text import ENCODING_ADVICE
 from chronosdb.client.cli.time_options import LONG_AGO, LONG_AGO_WARNING
-from chronosdb.wire.arguments import span_ms
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.limits import MAX_META_BYTES, MAX_TIME_MS

@@ -12,7 +12,7 @@ from chronosdb.client.cli.importing.text import Record
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.outcomes import PublishMany, taken_ids
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire.advice import reworded
+from chronosdb.common.advice import reworded
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.event import Event
 

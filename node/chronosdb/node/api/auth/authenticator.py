@@ -8,6 +8,7 @@ from typing import Final, TypeAlias
 
 import trio
 
+from chronosdb.common.tokens import hash_token
 from chronosdb.node.api.access import ANONYMOUS, Credentials, Principal
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.audit import Refusals
@@ -20,7 +21,6 @@ from chronosdb.wire.errors import AuthError, ChronosError, Overloaded
 from chronosdb.wire.messages import UserInfo
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time
-from chronosdb.wire.tokens import hash_token
 
 #: An address may fail 10 logins per second, after a burst of 20.
 _FAILURE_COST_S: Final = 0.1

@@ -39,7 +39,7 @@ class AccountOperations(BaseSession):
         max_connections: int = 0,
         publish_rate: int = 0,
     ) -> m.UserInfo:
-        """Create a user. The caller generates the token with `chronosdb.wire.tokens`."""
+        """Create a user. The caller generates the token with `chronosdb.common.tokens`."""
         if token_hash is None and expires_after_ms is not None:
             raise InvalidArgument("expires_after applies to a token, not to a client certificate")
         accounts = self._backend.accounts

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import cast
 
+from chronosdb.common.reuse import REPLACE, Reuse
 from chronosdb.node.api import events
 from chronosdb.node.api.access import Action, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession, Done, Work
@@ -26,7 +27,6 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.limits import MAX_TIME_MS
-from chronosdb.wire.reuse import REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent, single_event
 
 

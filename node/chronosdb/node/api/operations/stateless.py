@@ -8,7 +8,7 @@ from typing import cast
 from chronosdb.node.api.access import Action, Kind, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
-from chronosdb.node.groups.puller import OnMissed
+from chronosdb.node.groups.pulling.puller import OnMissed
 from chronosdb.node.peers.stateless_messages import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from chronosdb.common.reuse import transact_kind
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
@@ -13,7 +14,6 @@ from chronosdb.node.partition.writing.transactions import Inputs
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.reuse import transact_kind
 
 _VERBS: Final = {
     Action.PUBLISH: frozenset(Verb) - CHANGES,

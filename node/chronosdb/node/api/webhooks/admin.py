@@ -13,6 +13,8 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
+from chronosdb.common.controls import check_controls
+from chronosdb.common.webhook_credentials import check_headers, secret_bytes
 from chronosdb.node.api.webhooks.definition import (
     Definition,
     decode_definition,
@@ -24,7 +26,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.configuration.origins import split_url
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.controls import ControlAdmin, controls_of
-from chronosdb.node.groups.pull_server import pull_mode
+from chronosdb.node.groups.pulling.server import pull_mode
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
@@ -32,9 +34,7 @@ from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.raft import FeatureLevel, SwapWebhook, WebhookRecord
 from chronosdb.wire import messages as m
-from chronosdb.wire.controls import check_controls
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
-from chronosdb.wire.webhook_credentials import check_headers, secret_bytes
 
 logger = logging.getLogger(__name__)
 

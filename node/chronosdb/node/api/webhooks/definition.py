@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import astuple, replace
 
+from chronosdb.common.webhook_credentials import SECRET_PREFIX
 from chronosdb.raft import WebhookRecord
 from chronosdb.wire.errors import Conflict
-from chronosdb.wire.webhook_credentials import SECRET_PREFIX
 
 _KEY_BYTES: Final = 32
 _LEVEL_2_FIELDS: Final = 6

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chronosdb.wire.arguments import MODES
+from chronosdb.common.arguments import MODES
 from chronosdb.wire.messages.events import STATES
 
 _UNTIL: Final = (

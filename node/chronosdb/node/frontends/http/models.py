@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import check_key, check_payload

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 import msgspec
 
+from chronosdb.common.advice import reworded
 from chronosdb.node.frontends.http.asgi import Send
-from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError
 
 PROBLEM_JSON: Final = "application/problem+json"

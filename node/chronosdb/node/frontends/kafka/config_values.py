@@ -6,9 +6,9 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from chronosdb.common.retention import CLEANUP, cleanup_number
 from chronosdb.raft.limits import INTEGER_MAX
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.retention import CLEANUP, cleanup_number
 from chronosdb.wire.text import quoted
 
 #: Kafka's `ConfigType` codes.

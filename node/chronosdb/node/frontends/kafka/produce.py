@@ -9,6 +9,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.common.advice import reworded
 from chronosdb.node.api.kafka.producing import OutOfSequence, Sequenced, StaleProducer
 from chronosdb.node.frontends.kafka.call import Call, Deferred
 from chronosdb.node.frontends.kafka.errors import KafkaError, code_of, refusal_code
@@ -16,7 +17,6 @@ from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordD
 from chronosdb.node.frontends.kafka.record_format import BatchHeader
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.node.runtime.tasks import run_each
-from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_FRAME_BYTES
 from chronosdb.wire.text import printable, quoted

@@ -10,6 +10,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.common.tls import TlsSession
 from chronosdb.node.api.webhooks.destinations import Destinations
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.webhooks.link import BROKEN, Link, NoResponse, NotSent
@@ -18,7 +19,6 @@ from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.tls.streams import TlsStream
 from chronosdb.wire.errors import InvalidArgument, TlsError
-from chronosdb.wire.tls import TlsSession
 
 _CONNECT_S: Final = 10.0
 #: The time for one of a host's addresses, if there is another to try.

@@ -7,6 +7,7 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
+from chronosdb.common.reuse import LATE_CALL_MS
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
@@ -24,7 +25,6 @@ from chronosdb.wire.effects import CHANGES, Effects, Terms, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
 from chronosdb.wire.limits import MAX_TIME_MS
-from chronosdb.wire.reuse import LATE_CALL_MS
 from chronosdb.wire.routing import is_named_by
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).

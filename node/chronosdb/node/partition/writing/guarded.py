@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from typing_extensions import override
 
+from chronosdb.common.reuse import REPLACE
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
@@ -16,7 +17,6 @@ from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.meta import decode_meta
-from chronosdb.wire.reuse import REPLACE
 
 
 class GuardedProposal(ReplaceProposal):

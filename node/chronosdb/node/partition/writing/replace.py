@@ -7,6 +7,7 @@ from itertools import count
 
 from typing_extensions import override
 
+from chronosdb.common.reuse import Reuse
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.node.partition.views.event_state import EventState
@@ -18,7 +19,6 @@ from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
-from chronosdb.wire.reuse import Reuse
 from chronosdb.wire.single import SingleEvent
 
 

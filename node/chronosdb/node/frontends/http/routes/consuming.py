@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
+from chronosdb.common.arguments import span_ms
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.stateless import (
     MAX_PULL_EVENTS,
@@ -36,7 +37,6 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.routes.groups import GROUP, group_position
 from chronosdb.wire import EventBatch, limits
-from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,

@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from chronosdb.common.arguments import check_group_settings
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -15,7 +16,6 @@ from chronosdb.node.frontends.http.models import (
     time_ms,
 )
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_group_settings
 from chronosdb.wire.limits import MAX_MEMBER_CHARS, MAX_PAUSE_REASON_CHARS
 
 routes: Final = Routes("Groups")

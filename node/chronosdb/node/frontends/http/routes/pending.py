@@ -12,6 +12,8 @@ from typing import Any, Final
 import trio
 from msgspec.structs import asdict
 
+from chronosdb.common import bulk
+from chronosdb.common.bulk import CancelPeriod, Overdue, PendingFilter, check_cancel_id
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import RescheduleWhere
 from chronosdb.node.frontends.http.call import Call, each
@@ -36,9 +38,8 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
-from chronosdb.wire import EventBatch, bulk, limits
+from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.bulk import CancelPeriod, Overdue, PendingFilter, check_cancel_id
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
 from chronosdb.wire.messages.replay import ReplayPlace

@@ -13,6 +13,8 @@ from msgspec import Meta, msgpack
 
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.common.arguments import check_acks, expiry_time
+from chronosdb.common.reuse import LATE_CALL_MS, Reuse, check_reuse
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.events import PublishResult
 from chronosdb.node.frontends.http.call import Call, each
@@ -32,7 +34,6 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.wire import Row, encode_batch, partition_for
-from chronosdb.wire.arguments import check_acks, expiry_time
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import (
     ChronosError,
@@ -40,7 +41,6 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
-from chronosdb.wire.reuse import LATE_CALL_MS, Reuse, check_reuse
 
 routes: Final = Routes("Events")
 

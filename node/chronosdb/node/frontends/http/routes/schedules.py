@@ -10,6 +10,7 @@ import trio
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from chronosdb.common.arguments import schedule_runs, span_ms
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -28,7 +29,6 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import schedule_runs, span_ms
 from chronosdb.wire.errors import (
     InvalidArgument,
     NotFound,

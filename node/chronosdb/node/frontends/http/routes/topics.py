@@ -6,6 +6,7 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct, field
 
+from chronosdb.common.arguments import check_reset, check_settings
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -16,7 +17,6 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_reset, check_settings
 from chronosdb.wire.errors import InvalidArgument
 
 routes: Final = Routes("Topics")

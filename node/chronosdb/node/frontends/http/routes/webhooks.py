@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from chronosdb.common.arguments import span_ms, webhook_credentials, webhook_settings
 from chronosdb.node.api.operations.stateless import PullMode
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -15,7 +16,6 @@ from chronosdb.node.frontends.http.models import Duration, Input, Name, Time
 from chronosdb.node.frontends.http.routes.groups import GROUP, group_position
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import span_ms, webhook_credentials, webhook_settings
 
 routes: Final = Routes("Webhooks")
 

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from chronosdb.common.arguments import span_ms
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.effects import UNTIL_STARTED, Terms, Verb, has_call_times
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_DELAY_MS

@@ -2,7 +2,7 @@
 
 import ast
 
-from chronosdb.wire.advice import REMEDIES, reworded
+from chronosdb.common.advice import REMEDIES, reworded
 from chronosdb.wire.errors import ids_taken
 from tests.tidy.repository import SOURCES, read
 

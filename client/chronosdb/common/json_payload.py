@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
+from chronosdb.common.pydantic_values import dump_pydantic
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
-from chronosdb.wire.pydantic_values import dump_pydantic
 from chronosdb.wire.text import quoted
 
 #: The default of `json=`. None cannot be the default, because it is the JSON value null.

@@ -11,8 +11,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.groups.pull_history import PullHistory, Taken
-from chronosdb.node.groups.pull_subscription import PullSubscription
+from chronosdb.node.groups.pulling.history import PullHistory, Taken
+from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome

@@ -11,8 +11,9 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
-from chronosdb.node.groups import id_history
-from chronosdb.node.groups.withdrawing import Withdrawer
+from chronosdb.common.reuse import LATE_CALL_MS
+from chronosdb.node.events import id_history
+from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.writing import links
@@ -21,7 +22,6 @@ from chronosdb.node.runtime import errors
 from chronosdb.wal import WalError
 from chronosdb.wire.effects import Effects, Terms, Verb
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.reuse import LATE_CALL_MS
 
 logger = logging.getLogger(__name__)
 

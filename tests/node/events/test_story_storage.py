@@ -4,11 +4,11 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, InvalidArgument
-from chronosdb.node.groups import outcomes
+from chronosdb.node.events import outcomes
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outcomes import Outcomes
-from tests.node.groups.test_stories import consume, key_error, outcome
-from tests.node.groups.test_withdrawal import drained, queue_up, withdraw
+from tests.node.events.test_stories import consume, key_error, outcome
+from tests.node.events.test_withdrawal import drained, queue_up, withdraw
 from tests.node.metadata.test_feature_level import mixed
 from tests.node.partition.support import NODE, SHORT, all_of, days, first_offset, restart_and_wait
 from tests.node.partition.test_disk_errors import KB, SMALL, fill_up

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, Event, InvalidArgument
-from chronosdb.node.groups.withdrawing import Withdrawer
+from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
 from chronosdb.wire.errors import Overloaded
 from tests.support.http_api import Api

@@ -16,8 +16,8 @@ from chronosdb.client import (
     NotFound,
     Overloaded,
 )
-from chronosdb.node.groups import erasure
-from chronosdb.node.groups.withdrawing import Withdrawer
+from chronosdb.node.events import erasure
+from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
 from chronosdb.node.partition.stored import records
 from chronosdb.raft import FeatureLevel

@@ -12,7 +12,7 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.pull_member import PullMember
+from chronosdb.node.groups.pulling.member import PullMember
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST

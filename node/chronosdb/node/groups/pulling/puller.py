@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import PULL
-from chronosdb.node.groups.pull_member import PULL_BYTES
-from chronosdb.node.groups.pull_server import WATCHES_MAX, pull_mode
+from chronosdb.node.groups.pulling.member import PULL_BYTES
+from chronosdb.node.groups.pulling.server import WATCHES_MAX, pull_mode
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata

@@ -13,7 +13,10 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeGuard
 
-from chronosdb.wire.controls import RATES, check_control, check_controls
+from chronosdb.common.controls import RATES, check_control, check_controls
+from chronosdb.common.retention import cleanup_number
+from chronosdb.common.time_warning import warn_if_implausible
+from chronosdb.common.webhook_credentials import check_headers, secret_bytes
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
@@ -30,11 +33,8 @@ from chronosdb.wire.limits import (
     NAME_PATTERN,
 )
 from chronosdb.wire.messages import WebhookCredentials, WebhookSettings
-from chronosdb.wire.retention import cleanup_number
-from chronosdb.wire.time_warning import warn_if_implausible
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
-from chronosdb.wire.webhook_credentials import check_headers, secret_bytes
 
 MODES: Final = ("ordered", "shared", "keyed", "fair")
 STARTS: Final = ("earliest", "latest")

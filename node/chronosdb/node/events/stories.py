@@ -19,17 +19,17 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
-from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.dead_letters import retry_id
-from chronosdb.node.groups.holders import Holders
-from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
-from chronosdb.node.groups.outcomes import (
+from chronosdb.node.events.dead_letters import retry_id
+from chronosdb.node.events.holders import Holders
+from chronosdb.node.events.outcomes import (
     MarkReader,
     OutcomeReader,
     failure_lsns,
     next_retries,
     settled_state,
 )
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, Overloaded
-from tests.node.groups.test_stories import anywhere, consume, on_one_node, states
+from tests.node.events.test_stories import anywhere, consume, on_one_node, states
 from tests.node.metadata.test_feature_level import install
 from tests.support.http_api import everywhere, ids, publish
 from tests.support.in_cluster import unstarted_cluster

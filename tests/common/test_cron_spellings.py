@@ -2,8 +2,8 @@
 
 import pytest
 
+from chronosdb.common.cron_spellings import standard_cron
 from chronosdb.sched.cron import CronPattern
-from chronosdb.wire.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
 
 

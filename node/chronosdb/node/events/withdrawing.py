@@ -12,11 +12,11 @@ import numpy as np
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
-from chronosdb.node.groups import id_history
+from chronosdb.node.events import id_history
+from chronosdb.node.events.holders import Holders
+from chronosdb.node.events.stories import Stories
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.holders import Holders
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
-from chronosdb.node.groups.stories import Stories
 from chronosdb.node.partition import pending
 from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition

@@ -1,0 +1,1 @@
+"""Aliases that keep released module names working. `chronosdb.wire` searches this folder."""

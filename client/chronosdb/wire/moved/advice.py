@@ -1,0 +1,7 @@
+"""The former name of `chronosdb.common.advice`."""
+
+import sys
+
+from chronosdb.common import advice
+
+sys.modules[__name__] = advice

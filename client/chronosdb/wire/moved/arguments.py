@@ -1,0 +1,7 @@
+"""The former name of `chronosdb.common.arguments`."""
+
+import sys
+
+from chronosdb.common import arguments
+
+sys.modules[__name__] = arguments

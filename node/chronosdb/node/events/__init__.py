@@ -1,0 +1,1 @@
+"""Requests about events that have fired: stories, dead letters, withdrawals and erasure."""
