@@ -31,12 +31,18 @@ interface Request<R extends Route> {
   body?: Body<R> | string;
   /** See `Exchange`. */
   dedicated?: boolean;
-  /** Without a response in this time, later requests go to the next node. This one waits on. */
+  /**
+   * If no response arrives in this time, later requests go to the next node. This request keeps
+   * waiting.
+   */
   patienceMs?: number;
   signal?: AbortSignal;
 }
 
-/** A node retries for 10 s before it responds with an error. A silent one is then given up. */
+/**
+ * The longest wait for one attempt. A node retries for 10 s before it responds with an error, so
+ * one that takes longer is given up.
+ */
 export const ATTEMPT_MS = 12_000;
 
 /** Return the pause after some consecutive failures, with jitter. */
@@ -44,6 +50,7 @@ export function backoffMs(failures: number): number {
   return Math.min(1000, 10 * 2 ** failures) * (0.5 + Math.random() / 2);
 }
 
+/** Sends requests to one node at a time, and moves to the next node after a retryable error. */
 export class Api {
   /** How long a request is retried. */
   readonly timeoutMs: number;
@@ -64,7 +71,10 @@ export class Api {
     return this.#links.length;
   }
 
-  /** Whether every node knows cooperative workers, numbered pulls and options of single events. */
+  /**
+   * Whether the cluster has feature level 4: cooperative workers, numbered pulls, and options for
+   * each event of a batch.
+   */
   get hasLevel4(): boolean {
     return (this.#level ?? 0) >= 4;
   }
@@ -158,6 +168,7 @@ function encode<R extends Route>(route: R, request: Request<R>): Exchange {
   };
 }
 
+/** Return a response's JSON value, or throw the error that the response stands for. */
 function decode(link: Link, { status, text }: Reply, hasConnected: boolean): unknown {
   if (status === 204) return undefined;
   let value: unknown;
@@ -175,7 +186,8 @@ function decode(link: Link, { status, text }: Reply, hasConnected: boolean): unk
     const message = `a proxy at ${link.name} refuses a request of this size; raise its body limit`;
     throw new ChronosError("too_large", message, { status });
   }
-  // A proxy responds like this for a node that is down. At first, 404 means that the URL is wrong.
+  // A proxy responds with these statuses when its node is down. But before any request has
+  // succeeded, 404 means that the URL is wrong.
   const retryable =
     [408, 429].includes(status) || status >= 500 || (status === 404 && hasConnected);
   const message = `${link.name} did not respond as a node does: status ${status}, ${shown(text)}`;

@@ -27,7 +27,7 @@ export interface Lookup {
 export interface CancelOptions extends Lookup {
   /** Also withdraw a due event from the groups that have not started it. */
   queued?: boolean;
-  /** The same, and also stop a retry that waits. */
+  /** Like `queued`, and also stop a retry that is waiting. */
   retries?: boolean;
 }
 
@@ -211,7 +211,7 @@ export class Client {
     checkFilters(selection, ["start", "end", "key"]);
     const { start, end, key, ...flags } = selection;
     const where = { ...encodeFilter({ start, end, key }), ...flags };
-    // Chosen here, so that it also covers the events of a request whose response is lost.
+    // Choose the id here, so that it also covers the events of a request whose response is lost.
     const ownId = this.#api.hasLevel4 ? randomBytes(16).toString("hex") : undefined;
     let cancel_id: string | undefined;
     const total = await changeAll(async (cursor) => {
@@ -252,6 +252,7 @@ export class Client {
     await Promise.all(closing);
   }
 
+  /** Await a publish, and let `close` wait for it too. */
   async #tracked<T>(publish: Promise<T>): Promise<T> {
     this.#publishes.add(publish);
     try {
@@ -272,7 +273,10 @@ function encodeFilter(filter: Filter) {
   return { start: time("start", start), end: time("end", end), ...encodeKey(key) };
 }
 
-/** Return the outcome that an error reports about one event. Others, as about its topic, remain. */
+/**
+ * Return the outcome that an error reports for one event. Rethrow any other error, such as a
+ * missing topic.
+ */
 function outcomeOf(error: unknown): string {
   const outcome = error instanceof ChronosError ? error.details.outcome : undefined;
   if (typeof outcome !== "string") throw error;

@@ -37,19 +37,26 @@ export async function connect(
   return new Client(api);
 }
 
-/** Return a token without the line end of its file. An error must not show it. */
+/**
+ * Check a token and trim it, as one read from a file ends in a newline. The error must not show it.
+ */
 function checkToken(token: unknown): string | undefined {
   if (token === undefined) return undefined;
   if (typeof token === "string" && /^[ -~]+$/.test(token.trim())) return token.trim();
   throw invalid("token must be a string of printable ASCII characters; omit it if there is none");
 }
 
+/**
+ * Check that a node answers and accepts the credentials. Give up once every node in turn was
+ * unreachable.
+ */
 async function logIn(api: Api): Promise<void> {
   let unreached = 0;
   const identity = await api.retry(
     (attemptMs) => api.once("GET /whoami", {}, attemptMs),
     (error) => {
-      unreached = error.status === undefined ? unreached + 1 : 0; // Wait for a starting node.
+      // A node that responds with an error may still be starting, so keep trying.
+      unreached = error.status === undefined ? unreached + 1 : 0;
       return unreached < api.nodes;
     },
   );

@@ -1,4 +1,4 @@
-// The key, headers and payload that events and schedules share, to and from the API's form.
+// Converts the key, headers and payload of events and schedules to and from the API's form.
 import { isUtf8 } from "node:buffer";
 import { types } from "node:util";
 import type { Schemas } from "./api.js";
@@ -28,7 +28,10 @@ export const CONTENT_FIELDS = ["json", "payload", "key", "meta"] as const;
 
 type Encoded = Pick<Schemas["Event"], "key" | "key_base64" | "payload" | "payload_base64" | "meta">;
 
-/** What is stored. `T` is the type that the caller expects of `json`; it is not checked. */
+/**
+ * The content of a stored event or schedule. `T` is the type that the caller expects of `json`; it
+ * is not checked.
+ */
 export class Content<T = unknown> {
   /** A string, or a Buffer if the key is not UTF-8. */
   readonly key: string | Buffer | undefined;

@@ -1,4 +1,4 @@
-// Events as callers give and get them.
+// The types of events that callers publish and receive, and their conversion.
 import { randomBytes } from "node:crypto";
 import type { Schemas } from "./api.js";
 import {

@@ -4,7 +4,10 @@ import { types } from "node:util";
 import { invalid } from "./errors.js";
 import { isRecord, shown, text } from "./values.js";
 
-/** Node 20 cannot read or write a number's digits, so a bigint passes as a string with this prefix. */
+/**
+ * Node 20's JSON functions give no access to a number's digits. So a bigint passes through them as
+ * a string with this prefix.
+ */
 const MARK = randomUUID();
 const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
 const LONG_NUMBER = /(?:^|[\s:,[])-?\d{16}/;
@@ -32,7 +35,10 @@ export function stringify(name: string, value: unknown): string {
   }
 }
 
-/** Say why a value would not come back as it is. `item` is the result of its `toJSON`. */
+/**
+ * Return why a value would not survive a round trip through JSON, or undefined if it would. `item`
+ * is the result of its `toJSON`.
+ */
 function whyNot(original: unknown, item: unknown, inArray: boolean): string | undefined {
   if (ArrayBuffer.isView(original) || types.isAnyArrayBuffer(original)) {
     return "give bytes as the payload, or encode them as text";
@@ -64,6 +70,7 @@ export function parseResponse(json: string): unknown {
   return value;
 }
 
+/** Replace each `meta` object in `to` with the one at the same place in `from`. */
 function copyHeaders(from: unknown, to: unknown): void {
   if (typeof from !== "object" || from === null) return;
   const target = to as Record<string, unknown>;
@@ -73,6 +80,7 @@ function copyHeaders(from: unknown, to: unknown): void {
   }
 }
 
+/** Decode JSON with its large integers as bigints, by first turning them into marked strings. */
 function parseExactly(json: string): unknown {
   let inString = false;
   const marked = json.replace(TOKEN, (token) => {

@@ -13,7 +13,10 @@ export interface Exchange {
   /** The path and query, after `/api/v1`. */
   target: string;
   body: string | undefined;
-  /** Whether it must not queue for a connection, or make others queue. */
+  /**
+   * Whether the request gets a connection outside the shared pool, so that it neither waits for one
+   * nor makes others wait.
+   */
   dedicated: boolean;
   signal: AbortSignal | undefined;
 }
@@ -23,7 +26,7 @@ export interface Reply {
   text: string;
   /** The cluster's feature level; 0 if the node is too old to say. */
   level: number;
-  /** Why a change that succeeded may not last. */
+  /** The node's warning about a change that succeeded, but may be undone later. */
   warning: string | undefined;
   /** Whether a proxy has marked the response. */
   isProxied: boolean;
@@ -37,7 +40,7 @@ const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** A timer that is this late shows that the event loop was blocked. */
 const BLOCKED_MS = 100;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
-/** A node sends this in `Server`, or no such header. */
+/** A node's `Server` header contains this, if it sends one. Any other value reveals a proxy. */
 const NODE_SERVER = "hypercorn";
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
@@ -130,7 +133,10 @@ export class Link {
   }
 }
 
-/** Set a timeout, which first lets a blocked event loop read what has arrived. Return its cancel. */
+/**
+ * Call `expire` after `ms`, and return a function that cancels that. If the event loop was blocked,
+ * wait a little longer, so that a response that has already arrived is read first.
+ */
 function afterIdle(ms: number, expire: () => void): () => void {
   const dueAt = performance.now() + ms;
   let timer = setTimeout(() => {

@@ -1,4 +1,4 @@
-// Publishing. Calls share requests: whatever queues during one request goes into the next.
+// Publishing. Calls share requests: the events that queue during one request go into the next.
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Api, Schemas } from "./api.js";
@@ -29,8 +29,9 @@ interface Entry {
 }
 
 /**
- * The events for a topic. One request at a time keeps them in order. A partition that is full or has
- * no leader gets a lane of its own until that is empty, so that it delays no other.
+ * A queue of events for one topic. It sends one request at a time, which keeps them in order. A
+ * partition that is full or has no leader gets a lane of its own until that lane is empty, so that
+ * it delays no other partition.
  */
 interface Lane {
   topic: string;
@@ -38,7 +39,7 @@ interface Lane {
   waiting: Entry[];
 }
 
-/** A topic's number of partitions, and the lanes of single ones. */
+/** A topic's number of partitions, and the lanes of those that have their own. */
 interface Detours {
   partitions: number;
   lanes: Map<number, Lane>;
@@ -130,6 +131,7 @@ export class Publisher {
     });
   }
 
+  /** Send a lane's events in batches until none is left, and then call `onEmpty`. */
   async #drain(lane: Lane, onEmpty: () => void): Promise<void> {
     for (;;) {
       await nextTurn(); // Let the callers that were just answered queue their next events.
@@ -146,7 +148,9 @@ export class Publisher {
     onEmpty();
   }
 
-  /** Give lanes to the partitions of entries that a node could not store for now. */
+  /**
+   * Give a lane of its own to each partition of `entries`, which a node could not store for now.
+   */
   #detour(topic: string, partitions: number, entries: Entry[]): void {
     const detours = this.#detours.get(topic) ?? { partitions, lanes: new Map<number, Lane>() };
     this.#detours.set(topic, detours);
@@ -164,12 +168,13 @@ export class Publisher {
         detours.lanes.delete(lane.partition as number);
         if (detours.lanes.size === 0) this.#detours.delete(topic);
       };
-      // A node recognizes a repeated `replace` only among the same events.
+      // Send these entries as they are, because a node recognizes a repeated `replace` only in a
+      // request with the same events.
       void this.#send(lane, lane.waiting.splice(0)).then(() => this.#drain(lane, onEmpty));
     }
   }
 
-  /** Move entries to the lanes of their partitions, and return those that have none. */
+  /** Move entries to their partitions' own lanes, and return those whose partition has none. */
   #divert(topic: string, entries: Entry[]): Entry[] {
     const detours = this.#detours.get(topic);
     if (!detours) return entries;
@@ -180,7 +185,10 @@ export class Publisher {
     });
   }
 
-  /** Settle every entry. A refused request is split, so that one bad event fails no other. */
+  /**
+   * Send entries until each is resolved or rejected. A refused request is split, so that one bad
+   * event fails no other.
+   */
   async #send(lane: Lane, entries: Entry[]): Promise<void> {
     if (lane.partition === undefined) entries = this.#divert(lane.topic, entries);
     if (entries.length === 0) return;
@@ -200,7 +208,8 @@ export class Publisher {
           const { partitions } = error.details;
           const isPartial = error.retryable && typeof partitions === "number";
           if (lane.partition !== undefined && isPartial && error.message.includes("max_pending")) {
-            lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2))); // Fewer may fit.
+            // The partition is nearly full, so try again with half of the events.
+            lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2)));
           }
           if (!isPartial || lane.partition !== undefined) throw error;
           this.#detour(lane.topic, partitions, entries);
@@ -228,11 +237,15 @@ export class Publisher {
     return { path: { topic }, query, body: `{"events":[${events.join(",")}]}` };
   }
 
-  /** Reject some entries, and in an outage also those that have queued for half the timeout. */
+  /**
+   * Reject `entries`. In an outage, also reject the waiting ones that have queued for half the
+   * timeout.
+   */
   #fail(lane: Lane, entries: Entry[], error: ChronosError): void {
     const since = error.retryable ? performance.now() - this.#api.timeoutMs / 2 : -Infinity;
     const end = lane.waiting.findIndex(({ queuedAt }) => queuedAt > since);
-    const { stored, results, partitions, ...details } = error.details; // These are about the shared request.
+    // Leave out the details that describe the shared request, and not the caller's event.
+    const { stored, results, partitions, ...details } = error.details;
     const message = error.message.replace(/^events\[0\]: /, "");
     for (const entry of [...entries, ...lane.waiting.splice(0, end < 0 ? Infinity : end)]) {
       entry.reject(error.with({ message, details }));
@@ -240,12 +253,13 @@ export class Publisher {
   }
 }
 
+/** Return an entry's JSON with its publish options added as fields. */
 function withOptions({ json, options }: Entry): string {
   const fields = JSON.stringify(options).slice(1);
   return fields === "}" ? json : `${json.slice(0, -1)},${fields}`;
 }
 
-/** Answer the entries that a failed request did store, and return the others. */
+/** Resolve the entries that a failed request did store, and return the others. */
 function resolveStored(entries: Entry[], error: ChronosError): Entry[] {
   const { stored = [], results = [] } = error.details as {
     stored?: number[];

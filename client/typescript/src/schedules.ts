@@ -74,7 +74,7 @@ export class Schedules {
     return decodeContent(await this.#api.call("POST /schedules/{name}/pause", { path: { name } }));
   }
 
-  /** Resume a schedule. The occurrences of its pause are skipped. */
+  /** Resume a schedule. Occurrences that were missed while it was paused are skipped. */
   async resume(name: string): Promise<Schedule> {
     return decodeContent(await this.#api.call("POST /schedules/{name}/resume", { path: { name } }));
   }

@@ -70,7 +70,9 @@ export function duration(name: string, value: unknown): string | undefined {
   return value === undefined ? undefined : `${durationMs(name, value)}ms`;
 }
 
-/** Convert an optional time for a request. The node would read null as "now". */
+/**
+ * Convert an optional time for a request. Null is refused, because the node would read it as "now".
+ */
 export function time(name: string, value: unknown): number | string | undefined {
   if (value === undefined || typeof value === "string") return value;
   const ms = types.isDate(value) ? value.getTime() : value;

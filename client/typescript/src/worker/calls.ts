@@ -1,4 +1,4 @@
-// The calls of a handler: their timeouts, their signals, and the verdict of each.
+// Runs the calls of a handler, enforces their timeouts, and decides how each event is settled.
 import { AsyncResource } from "node:async_hooks";
 import { ChronosError } from "../errors.js";
 import { nackFor, Reject, RetryLater } from "./failures.js";
@@ -9,7 +9,7 @@ import type { Handler, Report } from "./options.js";
 interface Call {
   readonly controller: AbortController;
   readonly timer: NodeJS.Timeout;
-  /** Whether it got its verdict before it returned, at its timeout or at an interruption. */
+  /** Whether the event was settled before the call returned, after a timeout or an interruption. */
   isSettled: boolean;
 }
 
@@ -49,7 +49,7 @@ export class Calls {
     return false;
   }
 
-  /** Whether a call is running that no other may run beside. */
+  /** Whether a call is running that must run alone. */
   get isReserved(): boolean {
     return this.#alone !== undefined && this.#calls.get(this.#alone)?.isSettled === false;
   }
@@ -63,12 +63,15 @@ export class Calls {
     void new AsyncResource("chronosdb.call").runInAsyncScope(() => this.#run(lease, call));
   }
 
-  /** Abort the call of an event, if it has one. If that succeeds anyway, its ack still counts. */
+  /**
+   * Abort the call of an event, if it has one. If the call succeeds anyway, the event is still
+   * acked.
+   */
   abort(lease: Lease, reason: ChronosError): void {
     this.#calls.get(lease)?.controller.abort(reason);
   }
 
-  /** Abort all calls, and hand their events back. */
+  /** Abort all calls, and release their events. */
   interrupt(): void {
     for (const [lease, call] of this.#calls) {
       const reason = new ChronosError("closed", "the worker's grace period ended during the call");
@@ -108,6 +111,9 @@ export class Calls {
     this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error);
   }
 
+  /**
+   * Settle the event of a call that is still running, report `reason`, and abort the call's signal.
+   */
   #end(lease: Lease, call: Call, verdict: Verdict, reason: ChronosError): void {
     if (call.isSettled) return;
     call.isSettled = true;

@@ -7,7 +7,7 @@ import { checkFields, durationMs, type Duration } from "../values.js";
 export type Nack = Omit<Body<"POST /topics/{topic}/groups/{group}/nack">, "receipts" | "worker">;
 
 const DELAY_MS_MAX = 366 * 86_400_000;
-/** Of one message, so that it cannot displace the frames of its stack trace. */
+/** The limit of one error message, so that it cannot displace the frames of its stack trace. */
 const MESSAGE_CHARS = 1024;
 const STACK_CHARS = 8192;
 const CAUSES_MAX = 5;
@@ -38,7 +38,7 @@ export class Reject extends Error {
 recognizeCopies(RetryLater, "RetryLater");
 recognizeCopies(Reject, "Reject");
 
-/** Describe anything that a handler can throw. */
+/** Build the nack for any value that a handler has thrown, with the stack traces of its causes. */
 export function nackFor(thrown: unknown): Nack {
   if (thrown instanceof RetryLater) {
     const { message, delayMs, counts } = thrown;
@@ -69,7 +69,7 @@ function isError(value: unknown): value is Error {
   return value instanceof Error || types.isNativeError(value);
 }
 
-/** A subclass that sets no `name` inherits "Error". */
+/** Return an error's name, or its class's name for a subclass that has inherited "Error". */
 function typeName(error: Error): string {
   return error.name === "Error" ? error.constructor.name : error.name;
 }

@@ -21,7 +21,10 @@ type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mo
 
 /** The node's limit for the events of a pull, and for the receipts of a request. */
 export const RECEIPTS_MAX = 1000;
-/** A numbered pull is safe to give up, so a silent node gets only this much longer. */
+/**
+ * How long after its wait a numbered pull is given up. That is safe, because the next pull tells
+ * the nodes which responses have arrived.
+ */
 const OVERTIME_MS = 3000;
 
 export class Group {
@@ -93,7 +96,9 @@ export class Group {
     }
   }
 
-  /** Try the next node if this one cannot ask some partitions. Report it once if none can. */
+  /**
+   * Move to the next node if a pull could not reach some partitions. Report it once if no node can.
+   */
   #noteUnreachable(partitions: number[] | undefined): void {
     this.#partialPulls = partitions ? this.#partialPulls + 1 : 0;
     if (!partitions) return;
@@ -103,7 +108,7 @@ export class Group {
     this.#report(new ChronosError("overloaded", message, { retryable: true }));
   }
 
-  /** End the open pull, and have the nodes take back what it has leased. */
+  /** Abort the open pull, and have the nodes take back any events that it has leased. */
   async leave(): Promise<void> {
     this.#pulls.abort();
     if (this.#serial === this.#received) return;
@@ -122,14 +127,17 @@ export class Group {
     this.#requests.abort();
   }
 
-  /** Tell the nodes that suspects are about to start. */
+  /** Ask the nodes whether these suspects may start. Throws if some may not. */
   async claim(receipts: string[]): Promise<void> {
     if (!this.isCooperative) return;
     const request = { ...this.#common, body: { receipts, worker: this.#worker } };
     await this.#api.call("POST /topics/{topic}/groups/{group}/claim", request);
   }
 
-  /** Make one attempt to extend leases. After `patienceMs`, another would go to the next node. */
+  /**
+   * Make one attempt to extend leases. If it takes over `patienceMs`, later requests go to the next
+   * node.
+   */
   async extend(receipts: string[], ms: number, patienceMs: number): Promise<void> {
     const body = { receipts, lease: `${ms}ms`, worker: this.#worker };
     const request = { ...this.#common, body, dedicated: true, patienceMs };

@@ -7,23 +7,31 @@ import { lostReceipts, RECEIPTS_MAX, type Group } from "./group.js";
 
 export interface Lease {
   readonly event: Delivery;
-  /** 1: it must be claimed. 2: it may have killed a worker, and must also run alone. */
+  /**
+   * 0 for an ordinary event. Any other is a suspect, which must be claimed before it starts. With
+   * 2, it may have killed a worker, and must also run alone.
+   */
   readonly suspicion: number;
   /** The times here are those of `performance.now()`. */
   readonly receivedAt: number;
   receipt: string;
   renewAt: number;
   endsAt: number;
-  /** Until then, its call goes on although the lease has run out, because no node was serving. */
+  /**
+   * Until this time, the call goes on even if the lease has run out, because no node was serving.
+   */
   excusedUntil?: number;
 }
 
 export const ALONE = 2;
-/** Older nodes track no suspects. From this attempt on, an event is taken for one. */
+/** Older nodes do not track suspects. With them, an event counts as one from this attempt on. */
 const SUSPECT_ATTEMPT = 3;
 const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
-/** A new leader withholds an event for its `lease_grace`, and a renewal in that time keeps it. */
+/**
+ * The longest time between renewals. A new leader withholds an event only for its `lease_grace`,
+ * and a renewal must arrive in that time to keep the lease.
+ */
 const RENEWAL_MS_MAX = 1500;
 /** A delivery that is older than this when it is read is claimed before it starts. */
 const STALE_MS = 1000;
@@ -41,9 +49,10 @@ export class Leases {
   }
 
   /**
-   * Keep a delivery's lease until it is dropped. Return undefined if the event is already held:
-   * if a new leader delivers it again, the call that has it continues on the new lease.
-   * `askedAt` is when its pull began.
+   * Start renewing a delivery's lease, until it is dropped. `askedAt` is when its pull began.
+   *
+   * Return undefined if the event is already held, as when a new leader delivers it again. The call
+   * that has the event then continues under the new lease.
    */
   hold(
     { receipt, suspicion = 0, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
@@ -70,7 +79,9 @@ export class Leases {
     return this.#isHeld(lease) && this.#held.delete(placeOf(lease.event));
   }
 
-  /** Return whether a lease is held and has time left. One that has run out is reported. */
+  /**
+   * Return whether a lease is held and has time left. If it has run out, drop it and report that.
+   */
   check(lease: Lease): boolean {
     if (performance.now() < lease.endsAt) return this.#isHeld(lease);
     this.#lose(lease, "it ran out; no node renewed it in time, or the event loop was blocked");
@@ -86,6 +97,7 @@ export class Leases {
     return this.#held.get(placeOf(lease.event)) === lease;
   }
 
+  /** Make sure that the renewal timer ticks at least every `ms`. */
   #tickWithin(ms: number): void {
     if (Math.min(ms, TICK_MS_MAX) >= this.#tickMs) return;
     clearInterval(this.#timer);
@@ -93,7 +105,10 @@ export class Leases {
     this.#timer = setInterval(() => this.#tick(), this.#tickMs);
   }
 
-  /** Renew by partition, so that one without a leader delays no other. */
+  /**
+   * Renew the leases that are due, with separate requests per partition, so that one without a
+   * leader delays no other.
+   */
   #tick(): void {
     if (this.#held.size === 0) this.close();
     const due = new Map<number, Lease[]>();
@@ -110,7 +125,10 @@ export class Leases {
     }
   }
 
-  /** Make one attempt. If it fails or is slow, a later tick makes another while there is time. */
+  /**
+   * Make one attempt to renew leases. If it fails or is slow, a later tick makes another while
+   * there is time.
+   */
   async #renew(leases: Lease[]): Promise<void> {
     const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
     const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
@@ -124,8 +142,9 @@ export class Leases {
     } catch (error) {
       if (isRetryable(error)) {
         const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
-        // While the nodes refuse connections or report no leader, no other worker gets the event.
-        // A TCP proxy refuses by hanging up. Only silence suggests that this worker is the one cut off.
+        // While the nodes refuse connections or report no leader, no other worker can get the
+        // event, so its call may go on. A TCP proxy refuses by hanging up. Only silence suggests
+        // that this worker is the one that is cut off.
         const isOutage = error.code === "connection_lost" || error.status !== undefined;
         for (const lease of leases) {
           lease.renewAt = Math.min(lease.renewAt, retryAt);
@@ -150,14 +169,20 @@ export class Leases {
   }
 }
 
-/** Return the times of a lease that begins at `from`. At least two thirds are left to renew it. */
+/**
+ * Return when to renew a lease that begins at `from`, and when it ends. At least two thirds of it
+ * are left for the renewal.
+ */
 function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
   return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
 }
 
 /**
- * Whether a delivery may have waited so long, as in the socket of a frozen process, that its lease
- * is over. It is no older than its pull. A wrong clock on either side only costs a claim.
+ * Tell whether a delivery may have waited so long that its lease is over, as in the socket of a
+ * frozen process.
+ *
+ * Its age is judged by the node's send time, but cannot exceed the duration of its pull. A wrong
+ * clock on either side therefore costs only a claim.
  */
 function mayBeStale(sentTs: number | undefined, pullMs: number, leaseMs: number): boolean {
   const ageMs = sentTs === undefined ? 0 : Math.abs(Date.now() - sentTs);

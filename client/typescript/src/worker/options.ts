@@ -12,9 +12,12 @@ export type Handler<T = unknown> = (
 export interface WorkerOptions {
   /** The most simultaneous calls. The default is 1. */
   concurrency?: number;
-  /** The limit of one call, until which its lease is renewed. The default is "5m". */
+  /** The longest that one call may take. Its lease is renewed until then. The default is "5m". */
   timeout?: Duration;
-  /** How long calls that ignore their timeout may fill all places. The default is `timeout` + 30 s. */
+  /**
+   * How long all concurrent calls may ignore their timeout before the worker counts as stuck. The
+   * default is `timeout` + 30 s.
+   */
   stuckAfter?: Duration;
   /** How long an idle pull waits, up to "30s". The default is "15s", or "1s" behind a proxy. */
   pullWait?: Duration;

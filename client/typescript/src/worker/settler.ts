@@ -5,14 +5,20 @@ import { lostReceipts, RECEIPTS_MAX, type Group, type Verdict } from "./group.js
 import type { Lease } from "./leases.js";
 import type { Report } from "./options.js";
 
-/** A request costs a node as much as some hundred acks in it, so acks wait for company. */
+/**
+ * How long acks wait to be sent together. A request costs a node as much as a few hundred acks in
+ * it.
+ */
 const ACK_DELAY_MS = 20;
 const UNSETTLED_MAX = 2 * RECEIPTS_MAX;
-/** Each different failure needs a request. They must leave connections for acks and publishes. */
+/**
+ * The most requests at once. Each different failure needs its own, and they must leave connections
+ * for acks and publishes.
+ */
 const REQUESTS_MAX = 16;
 
 export class Settler {
-  /** The leases that wait to be sent, or for the response. */
+  /** The number of leases whose verdict is not yet sent, or not yet confirmed. */
   unsettled = 0;
   readonly #group: Group;
   readonly #report: Report;
@@ -42,6 +48,7 @@ export class Settler {
     this.unsettled += 1;
   }
 
+  /** Send the verdict for a queue's leases in batches, until the queue is empty. */
   async #drain(name: string, queue: Lease[], verdict: Verdict): Promise<void> {
     for (;;) {
       await nextTurn(); // Let the calls that end in this turn join the request.
@@ -53,7 +60,8 @@ export class Settler {
       try {
         await this.#group.settle(receipts, verdict);
       } catch (error) {
-        // A verdict waits for the nodes until the worker stops. Only they know if it is too late.
+        // Keep trying until the worker stops. Only the nodes know whether the verdict comes too
+        // late.
         if (isRetryable(error)) {
           queue.unshift(...leases);
           continue;
@@ -72,8 +80,11 @@ export class Settler {
 }
 
 /**
- * In a keyed group, the next event of a key waits for the ack. And the next call may block the event
- * loop, which the lease of a long call has no time left for.
+ * Tell whether an ack may be delayed to join others.
+ *
+ * Not if the event has a key, because in a keyed group that key's next event waits for the ack. Nor
+ * if the call took long: the next call may block the event loop, and the lease might run out
+ * meanwhile.
  */
 function mayWait({ event, receivedAt }: Lease): boolean {
   return event.key === undefined && performance.now() - receivedAt < event.lease_ms / 20;

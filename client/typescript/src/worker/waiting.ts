@@ -1,4 +1,4 @@
-// How long a pull may wait for events. A proxy takes a node that is silent for too long for failed.
+// How long a pull may wait for events. A proxy treats a node that is silent for too long as failed.
 import { ChronosError } from "../errors.js";
 
 const DIRECT_MS = 15_000;
@@ -24,7 +24,10 @@ export class PullWait {
     this.#wasCutOff = false;
   }
 
-  /** Shorten the wait if a proxy has timed out. One that hangs up must do so twice in a row. */
+  /**
+   * Shorten the wait if a proxy has cut a pull off. Status 504 proves that, and a mere hang-up must
+   * happen twice in a row.
+   */
   failed(error: unknown, afterMs: number): void {
     const isLost = error instanceof ChronosError && error.code === "connection_lost";
     const isCutOff = isLost && afterMs > SHORT_WAIT_MS;

@@ -11,7 +11,10 @@ import { Settler } from "./settler.js";
 
 /** The worker fetches ahead as many events as it is likely to start within this time. */
 const AHEAD_MS = 50;
-/** It hands them back after this time. An erasure or a cancel waits for that, so it is a promise. */
+/**
+ * A buffered event is released after this time. An erasure or a cancel waits for that long, so the
+ * worker must keep to it.
+ */
 const BUFFERED_MS_MAX = 200;
 const BUFFERED_BYTES_MAX = 16 * 1024 * 1024;
 /** After the grace period, the last verdicts get this long to reach a node. */
@@ -24,7 +27,7 @@ export class Worker {
   readonly #closed: Promise<void>;
   /** Whether the program has asked for `closed`, and so can react if the worker stops. */
   #isWatched = false;
-  /** The timeout after which the worker was last reported as stuck. */
+  /** The value of `timedOutAt` for which the worker was last reported as stuck. */
   #reportedTimeout: number | undefined;
   readonly #options: ReturnType<typeof checkOptions>;
   readonly #group: Group;
@@ -43,6 +46,7 @@ export class Worker {
   /** The consecutive failed pulls, and the time at which to try again. */
   #failures = 0;
   #pullAt = 0;
+  /** The error that has stopped the worker, which `closed` rejects with. */
   #refusal: { error: unknown } | undefined;
   /** The end of the grace period, once the worker is closing. */
   #interruptAt: number | undefined;
@@ -71,9 +75,12 @@ export class Worker {
   }
 
   /**
-   * Resolves once the worker has stopped. Rejects if a node refused it, as for a missing topic or
-   * grant, or if all its places hang. Unless that is handled, Node ends the process. If a program
-   * neither reads this nor sets `stuckAfter`, hanging places are only reported to `onError`.
+   * Resolves once the worker has stopped.
+   *
+   * Rejects if a node refused the worker, as for a missing topic or grant, or if it is stuck: all
+   * its concurrent calls ignore their timeout. Unless the rejection is handled, Node ends the
+   * process. If a program neither reads this nor sets `stuckAfter`, a stuck worker is only reported
+   * to `onError`.
    */
   get closed(): Promise<void> {
     this.#isWatched = true;
@@ -106,6 +113,10 @@ export class Worker {
     if (this.#refusal) throw this.#refusal.error;
   }
 
+  /**
+   * Release the unstarted events, wait for the calls until the grace period ends, and send the last
+   * verdicts.
+   */
   async #drain(): Promise<void> {
     // If this fails, the events of the open pull wait for the ack timeout, and use up no attempt.
     const left = this.#group.leave().catch(() => undefined);
@@ -127,7 +138,10 @@ export class Worker {
     this.#leases.close();
   }
 
-  /** React if calls that ignore their timeout have filled all places for long. Return when that is. */
+  /**
+   * Stop or report the worker if all its calls have ignored their timeout for too long. Return the
+   * time at which to check again.
+   */
   #checkStuck(): number {
     const { concurrency, stuckMs, stopsIfStuck, report } = this.#options;
     if (this.#calls.running < concurrency || this.#calls.unsettled) return Infinity;
@@ -167,6 +181,9 @@ export class Worker {
     this.#wake?.();
   }
 
+  /**
+   * Start buffered events while there is room. Suspects are claimed first, and start afterwards.
+   */
   #startCalls(): void {
     // A handler may close the worker before it returns.
     while (this.#interruptAt === undefined) {
@@ -179,7 +196,8 @@ export class Worker {
       else this.#start(this.#unbuffer() as Lease);
     }
     const [suspect] = this.#suspects;
-    // A crash must find no finished event whose ack is still unsent.
+    // Send all acks before a suspect starts. If it crashes the process, finished events must not
+    // run again.
     if (!suspect || this.#isClaiming || this.#settler.unsettled > 0) return;
     if (suspect.suspicion < ALONE || !this.#calls.unsettled) void this.#claim();
   }
@@ -194,7 +212,7 @@ export class Worker {
     else if (this.#leases.check(lease)) this.#calls.start(lease);
   }
 
-  /** Take the first events as the next suspects, and leave the others to other workers. */
+  /** Take the first buffered events as the next suspects, and release the rest to other workers. */
   #chooseSuspects(suspicion: number, free: number): void {
     const most = suspicion === ALONE ? 1 : Math.min(free, RECEIPTS_MAX);
     while (this.#suspects.length < most && this.#buffer[0]?.suspicion === suspicion) {
@@ -203,6 +221,7 @@ export class Worker {
     this.#handBack(Infinity);
   }
 
+  /** Claim the chosen suspects. Start those that are granted, and release the others. */
   async #claim(): Promise<void> {
     const receipts = this.#suspects.map(({ receipt }) => receipt);
     let failed = new Set<string>();
@@ -226,7 +245,8 @@ export class Worker {
   #handBack(before: number): void {
     while ((this.#buffer[0]?.receivedAt ?? Infinity) < before) {
       this.#settle(this.#unbuffer() as Lease, UNSTARTED);
-      this.#calls.meanMs = undefined; // The handler has become slower than its record.
+      // The handler is slower than measured, so stop fetching ahead until it is measured again.
+      this.#calls.meanMs = undefined;
     }
   }
 
@@ -236,11 +256,15 @@ export class Worker {
     return lease;
   }
 
-  /** Only an ack counts after its lease has ended. */
+  /** Queue a verdict for a lease. If the lease has ended, only an ack is still sent. */
   #settle(lease: Lease, verdict: Verdict): void {
     if (this.#leases.drop(lease) || verdict === "ack") this.#settler.add(lease, verdict);
   }
 
+  /**
+   * Start a pull if there is room for enough events: the free calls, plus those likely to start
+   * soon.
+   */
   #pullIfRoom(): void {
     if (this.#isPulling || this.#interruptAt !== undefined) return;
     if (performance.now() < this.#pullAt) return;
@@ -265,7 +289,8 @@ export class Worker {
         this.#bufferedBytes += delivery.payload_bytes;
       }
       this.#failures = 0;
-      this.#startCalls(); // Now, because other work may block the next turn for too long.
+      // Start the calls now, because other work may delay the next turn for too long.
+      this.#startCalls();
     } catch (error) {
       if (isRetryable(error)) {
         this.#pullAt = performance.now() + backoffMs(this.#failures++);
@@ -280,7 +305,10 @@ export class Worker {
   }
 }
 
-/** The node has judged a fresh delivery by its own clock, which this one may be ahead of. */
+/**
+ * Tell whether an event has expired while it was buffered. A fresh delivery never has: the node has
+ * judged it by its own clock, and ours may be ahead.
+ */
 function hasExpiredHere({ event, receivedAt }: Lease): boolean {
   const hasExpired = (event.expires_ts ?? Infinity) <= Date.now();
   return hasExpired && performance.now() - receivedAt > AHEAD_MS;
