@@ -1,7 +1,8 @@
 """The remedies in error messages, reworded for interfaces other than Python.
 
-An error can come from any layer of any node, none of which knows the user's interface. Messages
-therefore advise Python, and the interface that shows one rewords its ending.
+An error can come from any layer of any node, none of which knows the user's interface. So messages
+give their advice in terms of the Python client, and any other interface rewords the ending of a
+message before it shows it.
 """
 
 from __future__ import annotations

@@ -111,7 +111,10 @@ def check_setting(name: str, value: object) -> int:
 def check_group_settings(
     settings: Mapping[str, object], reset: Iterable[str] = ()
 ) -> tuple[dict[str, int | float], list[str]]:
-    """Convert group settings to numbers; return them, and the names to reset or given as None."""
+    """Validate group settings. Return their numbers by name, and the names to reset.
+
+    A setting that is given as None is reset too.
+    """
     names = [*check_reset(reset), *(name for name, value in settings.items() if value is None)]
     check_controls({}, [*settings, *names])
     numbers: dict[str, Any] = {name: v for name, v in settings.items() if v is not None}
@@ -332,7 +335,7 @@ def webhook_settings(
     key_concurrency: int | None = None,
     key_rate: float | None = None,
 ) -> WebhookSettings:
-    """Validate those of a webhook's settings that are not None. The node checks the URL's syntax."""
+    """Validate the settings of a webhook that are not None. The node checks the URL's syntax."""
     timeout_ms = None if timeout is None else span_ms("timeout", timeout, MAX_WEBHOOK_TIMEOUT_MS)
     if timeout_ms == 0:
         raise InvalidArgument("timeout must be above 0, or every call would fail")

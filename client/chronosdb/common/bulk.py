@@ -1,6 +1,6 @@
 """Bulk cancels and restores, as the client and the HTTP API perform them.
 
-Each supplies its own way to send a request, and to walk over the partitions.
+Each caller supplies its own way to send a request, and to walk over the partitions.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ Overdue: TypeAlias = Literal["deliver", "skip"]
 OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
 
 
-#: Returns the response of a partition's leader.
+#: Sends a request to its partition's leader, and returns the response.
 Send: TypeAlias = Callable[[m.PartitionRequest[Any]], Awaitable[Any]]
-#: Handles the page of a partition after a place; returns the next place, or None at the end.
+#: Handles one page of a partition, which starts after the given place. Returns the place for the
+#: next page, or None at the end.
 Step: TypeAlias = Callable[[int, Any], Awaitable[Any]]
-#: Takes every step, and may repeat one that fails. Returns a cursor if it stops early.
+#: Calls a `Step` for every page, and may repeat a call that fails. Returns a cursor if it stops
+#: early.
 Walk: TypeAlias = Callable[[Step], Awaitable[str | None]]
 
 
@@ -71,18 +73,23 @@ class RestoreResult(msgspec.Struct, frozen=True):
 class CancelPeriod:
     """The period, by the clocks of the partitions' logs, in which a bulk cancel took effect.
 
-    It is empty until a cancel has filled it in, so that restoring it then restores nothing.
+    It is empty until a cancel has filled it in, so restoring an unused period restores nothing.
     """
 
     since_ms: int = 0
     until_ms: int = 0
-    #: Undoes exactly that cancel, whereas the period may hold others. None below feature level 4.
+    #: The id with which to undo exactly that cancel, whereas the period may hold others too. None
+    #: below feature level 4.
     cancel_id: str | None = field(default=None, compare=False)
 
     def include(
         self, reply: m.CancelledWhere | m.WithdrawnWhere, elapsed_s: float, cancel_id: str
     ) -> None:
-        """Add a request that was first sent `elapsed_s` ago; a response may have been lost."""
+        """Extend the period to cover one request of the cancel.
+
+        The request was first sent `elapsed_s` ago. All that time counts, because an earlier attempt
+        may have taken effect and lost its response.
+        """
         if reply.now_ms is not None:
             has_all = reply.has_id and (self.cancel_id is not None or not self.until_ms)
             self.cancel_id = cancel_id if has_all else None
@@ -141,7 +148,10 @@ async def cancel(
     period: CancelPeriod,
     now_s: Callable[[], float],
 ) -> tuple[int, str | None]:
-    """Cancel the selected events, and fill in `period`. Return their number and the walk's cursor."""
+    """Cancel the selected events, and fill in `period`.
+
+    Return the number of events, and the cursor at which `walk` stopped early, if it did.
+    """
     kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else m.CancelWhere
     first_sent_s: dict[int, float] = {}
     total = 0
@@ -189,7 +199,8 @@ async def restore(
                 kind(0, selection.topic, partition, *fields, after, tokens[partition])
             )
             result = _add_page(result, page)
-            del tokens[partition]  # Only a retry of this page may have the same one.
+            # The next page needs a new token. Only a retry of this page may repeat it.
+            del tokens[partition]
             return page.next
 
         cursor = await walk(step)
@@ -205,5 +216,6 @@ async def restore(
                 "nothing was restored: there are too many events to look for overdue ones first, so"
                 ' set overdue to "deliver" or "skip"'
             )
-    # Without a choice, an event that has fallen due since that check is only moments late.
+    # If `overdue` was not given, deliver the events that have fallen due since the check above.
+    # They are only moments late.
     return await run(with_overdue=overdue != "skip", dry_run=False)

@@ -1,4 +1,4 @@
-"""The encoding of pydantic's values, for applications that use pydantic. It is never imported."""
+"""Encodes pydantic's values. This module never imports pydantic, but uses the application's."""
 
 from __future__ import annotations
 
@@ -43,7 +43,11 @@ def dump_pydantic(value: object) -> object:
 
 
 def _checked(encoded: Any, original: Any) -> object:
-    """Sort what was a set, and refuse what pydantic has masked or turned into null."""
+    """Compare pydantic's JSON form of a value with the original, and return a corrected form.
+
+    Sets are sorted, so that the encoding is deterministic. A secret that was masked raises
+    ValueError. A NaN or infinity that became null is put back, so that the JSON encoder refuses it.
+    """
     if isinstance(original, set | frozenset) and isinstance(encoded, list):
         return sorted(encoded, key=json.dumps)
     if isinstance(original, dict) and isinstance(encoded, dict) and len(original) == len(encoded):

@@ -30,7 +30,10 @@ class RetentionWarning(UserWarning):
 
 
 def window_warning(topic: str, given: Mapping[str, int], settings: Mapping[str, int]) -> str | None:
-    """Return a warning if a size limit or compaction was `given` to a topic without its own window."""
+    """Return a warning if `given` sets a size limit or compaction, but no dedup window is set.
+
+    `settings` are all of the topic's own settings after the change.
+    """
     if not (given.get("retention_bytes") or given.get("cleanup")) or "dedup_window_ms" in settings:
         return None
     subject = "retention_bytes" if given.get("retention_bytes") else "compaction"

@@ -12,12 +12,16 @@ from chronosdb.wire.effects import UNTIL_STARTED, Terms, Verb, has_call_times
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_DELAY_MS
 
-#: A call that has waited this long is judged as of when it was made.
+#: If a call has waited this long to be sent, its request says so. The node then judges which events
+#: were pending as of the time of the call.
 LATE_CALL_MS: Final = 250
 
 
 class Reuse(NamedTuple):
-    """What a publish does about a pending event with its id. One that has ended is no obstacle."""
+    """How a publish treats a pending event that has the same id: it replaces it or keeps it.
+
+    An earlier event with that id that has fired or was cancelled does not block the publish.
+    """
 
     #: REPLACE or KEEP.
     verb: Verb
@@ -27,7 +31,7 @@ class Reuse(NamedTuple):
 
     @classmethod
     def of(cls, request: m.Replace, now_ms: int = 0) -> Reuse:
-        """Return what a request asks for. `now_ms` is needed for a request that has waited."""
+        """Return the options that a request carries. `now_ms` is needed if it has `waited_ms`."""
         if isinstance(request, m.Debounce):
             return cls(Verb.REPLACE, request.max_wait_ms)
         if not isinstance(request, m.ReplaceUnstarted | m.KeepUnstarted):
@@ -57,7 +61,10 @@ class Reuse(NamedTuple):
         return m.KeepPending if self.keeps else m.Replace
 
     def request_after(self, waited_ms: int) -> Callable[..., m.Replace]:
-        """Return `request` for a call that was made `waited_ms` ago, and a node of feature level 5."""
+        """Return the constructor of the request for a call that was made `waited_ms` ago.
+
+        The result may need a node of feature level 5.
+        """
         if waited_ms < LATE_CALL_MS or self.terms.until_started:
             return self.request
         return self._unstarted_request(min(waited_ms, MAX_DELAY_MS))
@@ -117,7 +124,7 @@ def _check_verb(replace: bool, max_wait: object, if_pending: object) -> Reuse | 
 
 
 def transact_kind(effects: Sequence[m.TopicEffects]) -> type[m.Transact]:
-    """Return the request whose feature level is the one that a transaction's verbs need."""
+    """Return the class of `Transact` whose feature level the verbs of `effects` need."""
     verbs = b"".join(one.verbs for one in effects)
     if has_call_times(verbs):
         return TransactAtLevel5
@@ -125,14 +132,14 @@ def transact_kind(effects: Sequence[m.TopicEffects]) -> type[m.Transact]:
 
 
 class TransactAtLevel4(m.Transact, frozen=True, array_like=True, tag=142):
-    """The same request, with verbs that an older node would only call unknown."""
+    """A `Transact` that requires feature level 4, for a clearer error than "unknown verb"."""
 
     level = 4
     feature = "max_wait or if_pending"
 
 
 class TransactAtLevel5(m.Transact, frozen=True, array_like=True, tag=142):
-    """Like `TransactAtLevel4`, for the verbs of the next level."""
+    """A `Transact` that requires feature level 5."""
 
     level = 5
     feature = 'until="started"'

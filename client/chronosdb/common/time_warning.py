@@ -1,4 +1,4 @@
-"""The warning about a number that is valid as epoch milliseconds but was hardly meant as such."""
+"""The warning about a number that is valid as epoch ms, but probably meant as something else."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ class ImplausibleTimeWarning(UserWarning):
 
 
 def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> None:
-    """Warn about the argument `what`, unless it is 0 or 1, or a virtual clock is near 1970."""
+    """Warn if the time in argument `what` looks like a delay or a date instead of epoch ms.
+
+    The values 0 and 1 pass, and so does any value while the clock is near 1970, as a test's may be.
+    """
     if 10**12 <= time_ms < 10**13:
         return
     if (1 < time_ms < EPOCH_SECONDS.start or is_compact_date(time_ms)) and now_ms() > NEAR_EPOCH_MS:

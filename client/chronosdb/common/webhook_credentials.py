@@ -18,8 +18,8 @@ _HEADERS_MAX: Final = 32
 #: RFC 9110: a token, and printable ASCII.
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128}")
 _VALUE: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
-#: The headers of the signature, of the event and of the connection. A node's own API recognizes a
-#: webhook by its user agent.
+#: The headers that ChronosDB sets itself, for the signature, the event and the connection. The user
+#: agent is among them, because a node's own API recognizes a webhook's call by it.
 _RESERVED: Final = re.compile(
     r"(webhook|chronos|proxy)-.*|content-(length|encoding)|transfer-encoding"
     r"|host|connection|keep-alive|te|trailer|upgrade|expect|user-agent"

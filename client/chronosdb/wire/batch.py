@@ -55,7 +55,8 @@ _EXPIRY_BYTES: Final = 8
 #: The count and the fixed columns of a batch of one event.
 HEAD_OF_ONE: Final = struct.Struct("<IqIIHBB")
 _ONE_HEAD_BYTES: Final = HEAD_OF_ONE.size
-#: The columns that such batches share: each possible byte, and the length of a missing field.
+#: Columns that all batches of one event share, to save allocations: one for each value of a byte,
+#: and those for a missing meta or key.
 _BYTE_COLUMNS: Final = [memoryview(bytes([value])) for value in range(256)]
 _NO_META: Final = memoryview(bytes(4)).cast("I")
 _NO_KEY: Final = memoryview(bytes(2)).cast("H")
@@ -223,7 +224,10 @@ class EventBatch:
         return end
 
     def _parse_one(self, view: memoryview) -> int:
-        """Do the same for a single event without an expiry. Return 0 for any other batch."""
+        """Do what `_parse` does, but faster, for a batch of one event without an expiry.
+
+        Return 0 for any other batch.
+        """
         head: tuple[int, ...] = HEAD_OF_ONE.unpack_from(view)
         count, _, payload_len, meta_len, key_len, id_len, flags = head
         if count != 1 or flags > RELATIVE:

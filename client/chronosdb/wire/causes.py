@@ -28,7 +28,7 @@ _CHAINED: Final = re.compile(r"^(?:During handling of|The above exception).*:$",
 def cause_of(reason: str, traceback: str = "", error_type: str = "", error_place: str = "") -> str:
     """Return a label that failures of one kind share, such as "KeyError at mail.py:12 in send".
 
-    A client that names no type or place may still have put a stack into its traceback or reason.
+    If the client has named no type or place, they are taken from the reason and the traceback.
     """
     first, _, rest = reason.strip().partition("\n")
     if first.startswith("Traceback ("):

@@ -1,4 +1,8 @@
-"""Effects: publishes, replacements, cancels and reschedules, in one columnar encoding."""
+"""Effects: publishes, replacements, cancels and reschedules, in one columnar encoding.
+
+An *effect* is one change that a transaction makes. It is a `Verb` and a row of a batch. The options
+of a replace or keep, its *terms*, are packed into the first bytes of the row's payload.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class Verb(IntEnum):
         return f"({self.name.lower()})"
 
 
-#: The verbs that store no event, and those that store one in the place of another.
+#: The verbs that store no event, and the verbs that store one in place of another.
 CHANGES: Final = frozenset({Verb.CANCEL, Verb.RESCHEDULE})
 REPLACEMENTS: Final = frozenset({Verb.REPLACE, Verb.DEBOUNCE, Verb.REPLACE_UNSTARTED})
 #: The value of `Terms.called_ms` for `until="started"`. It precedes every due time.
@@ -60,8 +64,8 @@ class Terms(NamedTuple):
 
     #: 0 for no limit.
     max_wait_ms: int = 0
-    #: When the call was made, or 0 if that is unknown. An event that was due later counts as
-    #: pending until a handler starts it.
+    #: When the call was made, or 0 if that is unknown. An earlier event that was not yet due then
+    #: counts as pending until a handler starts it.
     called_ms: int = 0
 
     @property
@@ -76,7 +80,7 @@ def has_call_times(verbs: bytes) -> bool:
 
 
 def packed(verb: Verb, row: Row, terms: Terms) -> tuple[Verb, Row]:
-    """Return the effect that stands for a REPLACE or a KEEP with some terms."""
+    """Return the verb and row that encode a REPLACE or a KEEP together with its `terms`."""
     if terms.called_ms:
         verb = Verb.KEEP_UNSTARTED if verb == Verb.KEEP else Verb.REPLACE_UNSTARTED
     elif terms.max_wait_ms:
@@ -135,7 +139,10 @@ class Effects(NamedTuple):
         return Effects(self.plain_verbs, EventBatch(encode_batch(rows))), terms
 
     def called_at(self, times_ms: Sequence[int]) -> Effects:
-        """Return the effects with the time of each call in its terms, except where that is 0."""
+        """Return a copy in which each replace or keep has its call time from `times_ms`.
+
+        A time of 0 means unknown. An effect that already has a call time keeps it.
+        """
         all_terms = self.terms()
         verbs = bytearray(self.plain_verbs)
         rows = []

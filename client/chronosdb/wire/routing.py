@@ -1,7 +1,8 @@
 """Where a new event goes, and where a stored one may be. docs/protocol.md has test vectors.
 
-ChronosDB places an event in its home partition. A Kafka producer may choose any other, so every
-search by key or id starts at home but must not end there.
+ChronosDB places an event in its *home* partition, which its key or else its id selects. A Kafka
+producer may choose any other partition. So every search by key or id starts at the home partition,
+but must be ready to ask the others.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def group_by_partition(names: Iterable[bytes], partitions: int) -> dict[int, lis
 
 
 def candidates(key: bytes | None, message_id: bytes, partitions: int) -> list[int]:
-    """Return the partitions that may hold an event with this key or id: all, its home first."""
+    """Return all partitions in the order in which to search them: the home partition first."""
     home = partition_for(key, message_id, partitions)
     return [home, *range(home), *range(home + 1, partitions)]
 
@@ -44,15 +45,19 @@ def likely_partitions(key: bytes, partitions: int) -> set[int]:
 
 
 def is_named_by(stored_key: bytes | None, key: bytes | None) -> bool:
-    """Tell whether a request for an event's id may find it. A request with a key needs the same."""
+    """Tell whether a request with `key` may find an event that has `stored_key`.
+
+    A request without a key finds any event of its id. One with a key needs the same key.
+    """
     return key in {None, stored_key}
 
 
 class IdSearch:
     """Decides which events an id and an optional key refer to. The caller does the I/O.
 
-    If the home partition has the id under exactly this key, or like the search under none, that
-    event is the only match. Otherwise all events of the id match, under the key if one is given.
+    If the home partition has an event with the id and exactly the search's key, that event is the
+    only match. No key on both sides counts as equal. Otherwise every event with the id matches,
+    provided that it has the search's key if one is given.
     """
 
     def __init__(self, key: bytes | None, message_id: bytes, partitions: int) -> None:
@@ -76,7 +81,11 @@ class IdSearch:
 
     @property
     def unverified(self) -> list[int]:
-        """The partitions to change if stored keys cannot be compared, without harm to other keys."""
+        """The partitions to change if the stored keys cannot be read.
+
+        Without a key, that is all of them. With one, it is only the home partition, so that no
+        event of another key is harmed.
+        """
         return [self.home, *self.others] if self._key is None else [self.home]
 
     def rounds(self) -> Iterator[list[int]]:

@@ -109,7 +109,7 @@ class Session:
 
     @property
     def cut(self) -> bool:
-        """Whether a message would be cut off if the connection ended now."""
+        """Whether part of a message has been received, and the rest has not."""
         return self._frames.partial
 
     @property
@@ -147,9 +147,11 @@ class Session:
 
 
 def _check_large(body: bytes) -> None:
+    """Raise ProtocolError unless a large frame has the tag of a message that may be large."""
     # The second byte is the tag only after a one-byte array header, which all messages use. With a
     # longer header, a small message could pose as a large one.
-    width = {0xCC: 1, 0xCD: 2}.get(body[1])  # From 128 on, a marker byte precedes it.
+    # A tag of 128 or more is preceded by a msgpack marker byte, which gives its width.
+    width = {0xCC: 1, 0xCD: 2}.get(body[1])
     tag = body[1] if width is None else int.from_bytes(body[2 : 2 + width])
     if not (body[0] & 0xF0 == 0x90 and tag in m.LARGE_TAGS):
         raise ProtocolError(

@@ -119,6 +119,7 @@ def parse_delay_ms(text: str) -> int:
 
 
 def _plausible(number: int, *, bound: bool) -> int:
+    """Return a number as epoch ms, unless it looks like a date, a delay or another unit."""
     check_time(number)
     too_late = number >= CALENDAR_END_MS and not (bound or is_round(number))
     if is_compact_date(number):
@@ -135,6 +136,7 @@ def _plausible(number: int, *, bound: bool) -> int:
 
 
 def _calendar_ms(match: re.Match[str], default_zone: dt.tzinfo | None) -> int:
+    """Convert a match of `_TIME` to epoch ms. `default_zone` applies if the text names no zone."""
     text = match.string
     try:
         local = dt.datetime.combine(_date(match), _time_of_day(match))

@@ -1,4 +1,4 @@
-"""The bounded form of an exception that a nack carries. Shortening keeps a text's last lines."""
+"""Describes an exception for a nack, within size limits. A long text loses its middle."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ def bounded_trace(error_type: str, error_place: str, traceback: str) -> ErrorTra
 
 
 def bounded_reason(reason: str, trace: ErrorTrace | None) -> tuple[str, ErrorTrace | None]:
-    """Fit a nack's reason into its limit. A longer one also becomes the traceback, if there is none."""
+    """Fit a nack's reason into its limit, and return it with the trace.
+
+    A reason that is too long is also kept as the traceback, if there is none.
+    """
     trace = trace or ErrorTrace()
     if len(reason) > MAX_REASON_CHARS and not trace.traceback:
         trace = bounded_trace(trace.error_type, trace.error_place, reason)
@@ -60,7 +63,11 @@ def _valid(text: str) -> str:
 
 
 def _foreignness(frame: FrameType) -> int:
-    """Rank a frame: the application, an installed package, the standard library, this library."""
+    """Rank a frame by how unlikely it is to be the application's own code.
+
+    The ranks are 0 for the application, 1 for an installed package, 2 for the standard library and
+    3 for ChronosDB.
+    """
     if str(frame.f_globals.get("__name__")).startswith("chronosdb."):
         return 3
     path = Path(frame.f_code.co_filename)

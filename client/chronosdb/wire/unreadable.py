@@ -1,4 +1,7 @@
-"""The exceptions that msgspec raises for malformed input, and a cause that it does not name."""
+"""The exceptions that msgspec raises for malformed input, and a clearer message for one case.
+
+That case is half of a surrogate pair in JSON, which msgspec's own message does not name.
+"""
 
 from __future__ import annotations
 

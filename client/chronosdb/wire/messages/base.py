@@ -35,8 +35,8 @@ class Message(Struct, frozen=True, array_like=True):
     """Base of all messages. Its class variables describe a message, and are not encoded."""
 
     sender: ClassVar[Sender] = "node"
-    #: Whether it may exceed MAX_CONTROL_FRAME_BYTES: it has columns, or is a listing that only
-    #: clients decode.
+    #: Whether the message may exceed MAX_CONTROL_FRAME_BYTES. That is allowed if it has columns, or
+    #: is a listing that only clients decode.
     large: ClassVar[bool] = False
     #: The feature level that a node needs to decode it, and what an error calls that feature.
     level: ClassVar[int] = 0

@@ -39,9 +39,11 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     #: The highest feature level that the node supports. It closes the connection on a newer
     #: request.
     feature_level: int = 0
-    #: Tells the cluster from an earlier or later one of its name; 0 below feature level 4.
+    #: Distinguishes this cluster from an earlier or later one with the same name; 0 below feature
+    #: level 4.
     instance: int = 0
-    #: A client whose clock differs by more should count relative times from the node's; 0: unknown.
+    #: A client whose clock differs from the node's by more than this should count relative times
+    #: from the node's clock. 0 if unknown.
     max_clock_skew_ms: int = 0
 
 
@@ -70,7 +72,7 @@ class Closing(Message, frozen=True, array_like=True, tag=5):
 class Done(Answer, frozen=True, array_like=True, omit_defaults=True, tag=6):
     """A success response without a result."""
 
-    #: Why the change may not last, if there is a reason.
+    #: Why the change may be undone later, or empty.
     warning: str = ""
 
 

@@ -62,9 +62,10 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     of leader or a reconnect. `holds_nothing` saves the wait for that answer: the member has neither
     events nor unconfirmed acks.
 
-    `slots` is the number of events that the client works on at once, or 0 if it does not say. A keyed,
-    fair or rate-limited group sends it only what it can start soon. It must then send `Starting`, and
-    obey `TakenBack`. Nodes below feature level 5 ignore this.
+    `slots` is the number of events that the client works on at once, or 0 if it does not say. A
+    keyed, fair or rate-limited group sends such a client only the events that it can start soon.
+    The client must send `Starting`, and obey `TakenBack`. Nodes below feature level 5 ignore
+    `slots`.
     """
 
     subscription: SubscriptionId
@@ -83,7 +84,7 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     resumes: bool = False
     holds_nothing: bool = False
     slots: Credits | None = None
-    #: It prefetches events, and is then asked to claim those whose keys have any limit.
+    #: Whether the client prefetches events. It must then claim each one whose key has any limit.
     reserves: bool = False
 
 
@@ -130,8 +131,9 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
     `offsets` (i64), `published` (i64 epoch ms) and `attempts` (u16).
 
     `sent_ms` is the leader's wall clock. The leases expire `lease_ms` later unless extended.
-    `since_ms` is a token that changes whenever positions repeat. Until a restore or a loss of data,
-    it is the time at which the group was created or last reset in this partition.
+    `since_ms` is the group's generation, which changes whenever positions repeat. Until a restore
+    or a loss of data, it is the time at which the group was created or last reset in this
+    partition.
     """
 
     large = True
@@ -153,8 +155,8 @@ class Ack(Request[Done], frozen=True, array_like=True, tag=34):
 
     `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
 
-    `since_ms` tells the deliveries of one position apart. It is copied from the delivery, or 0 if
-    unknown. The node uses it to ignore acks of deliveries from before a group reset.
+    `since_ms` is the generation of the delivery, or 0 if unknown. The node uses it to ignore acks
+    of deliveries from before a group reset, whose positions now belong to other deliveries.
     """
 
     large = True
@@ -301,7 +303,8 @@ class AskLeases(Message, frozen=True, array_like=True, tag=490):
     """Ask a client which events of a partition it has from earlier leaders or connections.
 
     It precedes the first delivery by the leader of `epoch`, which may wait for the `HeldLeases`.
-    Only deliveries with this `since_ms` count. The client must not start any that it leaves out.
+    Only deliveries with this `since_ms` count. The client must not start any event that its answer
+    leaves out.
     """
 
     subscription: SubscriptionId
@@ -333,9 +336,9 @@ class HeldLeases(Message, frozen=True, array_like=True, tag=491):
 class Starting(Message, frozen=True, array_like=True, tag=540):
     """Announce which events a client with `slots` may start. There is no response.
 
-    Its events are numbered from 0 in the order in which they were sent to the subscription. It has
-    started or given up those below `started`, and starts none from `announced` on. The latter can
-    decrease. `confirms` is the answer to `TakenBack`.
+    The events are numbered from 0 in the order in which they were sent to the subscription. The
+    client has started or given up all events below `started`, and will start none from `announced`
+    on. A later message may lower `announced`. `confirms` marks the answer to `TakenBack`.
     """
 
     sender = "client"
@@ -348,9 +351,10 @@ class Starting(Message, frozen=True, array_like=True, tag=540):
 
 
 class TakenBack(Message, frozen=True, array_like=True, tag=541):
-    """Tell a client that was silent that its leases have ended from the event numbered `first` on.
+    """Tell a client that was silent that the node has taken back its unstarted events.
 
-    It must neither start nor release those events, and is sent no more until it `confirms` that.
+    These are the events from number `first` on, as `Starting` numbers them. The client must neither
+    start nor release them, and is sent no more events until it `confirms` this message.
     """
 
     subscription: SubscriptionId

@@ -16,20 +16,26 @@ EraseToken: TypeAlias = Annotated[bytes, Meta(max_length=16)]
 
 
 class Erased(Answer, frozen=True, array_like=True, tag=451):
-    """What one `Erase` erased, or would have. Unless `next` is None, send it again with that."""
+    """The numbers that one `Erase` erased, or would have in a dry run.
+
+    Unless `next` is None, send the request again with `after` set to it.
+    """
 
     events: Count
     #: Those of the `events` that were pending, and so were cancelled.
     pending: Count
     dead_letters: Count
     next: ErasePlace | None
-    #: With a `token`, a partition is counted when it is finished. These are the three numbers so far
-    #: in the partition at `next`, for a caller that will not continue with the same token.
+    #: With a `token`, a partition is counted only once it is finished. These are the three numbers
+    #: so far in the partition at `next`, for a caller that will not continue with the same token.
     unfinished: tuple[Count, Count, Count] = (0, 0, 0)
 
 
 class Erase(Request[Erased], frozen=True, array_like=True, tag=450):
-    """Erase a key's events and dead letters in all partitions, for about a second."""
+    """Erase a key's events and dead letters in all partitions.
+
+    One request works for about a second, and its response says where to continue.
+    """
 
     level = 2
     feature = "erasure"

@@ -107,8 +107,9 @@ class KeepUnstarted(Replace, frozen=True, array_like=True, tag=521):
 class GuardedReplace(Replace, frozen=True, array_like=True, tag=522):
     """A `Replace` of one event, which fails with a conflict unless its conditions hold.
 
-    A pending event with the id must have the same key and all of `headers`, which are encoded as an
-    event's are. Nil allows no such event. None of the topics and ids in `absent` may be pending.
+    A pending event with the id must have the same key and all of `headers`, which are encoded like
+    an event's. If `headers` is None, no event with the id may be pending. None of the (topic, id)
+    pairs in `absent` may be pending.
     """
 
     level = 5

@@ -130,7 +130,8 @@ class RestoreCounts(Struct, frozen=True, array_like=True):
 class Restored(Answer, frozen=True, array_like=True, tag=346):
     """The outcome of a page, and the cursor `next` to continue from (None if done).
 
-    `searched_from_ms` is the time of the log's first record, if retention has cut off the period.
+    If retention has deleted the start of the period, `searched_from_ms` is the time of the log's
+    first record.
     """
 
     counts: RestoreCounts
@@ -141,8 +142,8 @@ class Restored(Answer, frozen=True, array_like=True, tag=346):
 class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True, tag=345):
     """Publish again a page of the events that were cancelled in [since_ms, until_ms).
 
-    Events whose due time has passed are included only with `overdue`. Each page needs a new `token`,
-    by which a repeated request gets its original count.
+    Events whose due time has passed are included only with `overdue`. Each page needs a new
+    `token`. A repeated request with the same token gets the counts of the first.
     """
 
     level = 3
@@ -165,7 +166,7 @@ class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True,
 
 
 class UndoCancel(RestoreCancelled, frozen=True, array_like=True, tag=347):
-    """Restore only what one bulk cancel took, except the events that were cancelled again since."""
+    """Restore the events of one bulk cancel, except those that were cancelled again since."""
 
     level = 4
     feature = "undoing a cancel by its id"

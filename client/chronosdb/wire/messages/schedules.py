@@ -93,7 +93,7 @@ class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
 
     schedule: Schedule
     created: bool = False
-    #: For `PutSchedule`: why the change may not last, if there is a reason.
+    #: For `PutSchedule`: why the change may be undone later, or empty.
     warning: str = ""
 
 

@@ -1,4 +1,4 @@
-"""Messages that tell what became of fired events in each group, hasten retries, and withdraw events."""
+"""Messages that report fired events' outcomes in each group, make retries due, and withdraw."""
 
 from __future__ import annotations
 

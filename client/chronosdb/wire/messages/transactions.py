@@ -18,8 +18,9 @@ from chronosdb.wire.messages.events import RequestToken
 class TopicEffects(Struct, frozen=True, array_like=True):
     """A transaction's effects on one topic; see `chronosdb.wire.effects.Effects`.
 
-    `has_ids` says that the application chose the id of a publish, which may therefore be dropped.
-    `called` is empty, or has an i64 per effect: when a replace or keep was called, or else 0.
+    `has_ids` says that the application chose the id of some publish, which may therefore be dropped
+    as a duplicate. `called` is empty, or has an i64 per effect: the time at which a replace or keep
+    was called, or else 0.
     """
 
     topic: Name
@@ -35,9 +36,12 @@ AllEffects: TypeAlias = Annotated[list[TopicEffects], Meta(max_length=MAX_TRANSA
 
 
 class Committed(Answer, frozen=True, array_like=True, tag=143):
-    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request.
+    """Confirmation that a transaction is durable.
 
-    `dropped` has the topic and id of the first publishes that repeat an event which has ended.
+    A `duplicate` was committed by an earlier request.
+
+    `dropped` lists the topic and id of publishes that stored nothing, because an event with that id
+    has already fired or was cancelled. It has at most `MAX_LISTED_DROPS` entries.
     """
 
     committed_ms: Millis

@@ -47,7 +47,7 @@ class WebhookCredentials(Struct, frozen=True, array_like=True):
     Nodes below feature level 3 ignore it.
     """
 
-    #: They replace all earlier ones.
+    #: The webhook's own headers, which replace all earlier ones.
     headers: dict[str, str] | None = None
     secret: Annotated[str, Meta(max_length=128)] | None = None
 
@@ -177,7 +177,10 @@ class GetWebhook(Request[WebhookReply], frozen=True, array_like=True, tag=426):
 
 
 class ListWebhooks(Request[WebhooksReply], frozen=True, array_like=True, tag=427):
-    """Request the webhooks of one topic, or of all. A peer is asked for those that it sends."""
+    """Request the webhooks of one topic, or of all.
+
+    When one node asks another, the response has only the webhooks that the other node sends.
+    """
 
     level = 2
     feature = "a webhook"
