@@ -390,6 +390,7 @@ class Client:
         acks: int | None,
         reusing: ReusingCall | None = None,
     ) -> list[PublishResult]:
+        """Publish events without running the publish hooks, which the caller has done."""
         # Check only the first event's time, because a wrong unit would affect all events alike.
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
             warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)

@@ -163,6 +163,7 @@ class Transaction:
         return [self._publish(topic, event, reuse, called_ms) for event in batch]
 
     def _publish(self, topic: str, event: Event, reuse: Reuse | None, called_ms: int = 0) -> str:
+        """Add one event as a publish, replace or keep, and return its message id."""
         if reuse and event.message_id is None:
             raise reuse.missing_id()
         is_named = event.message_id is not None and not reuse

@@ -104,6 +104,7 @@ def check_reuse(
 
 
 def _check_verb(replace: bool, max_wait: object, if_pending: object) -> Reuse | None:
+    """Validate `replace`, `max_wait` and `if_pending`, and return what they ask for."""
     if if_pending is not None:
         if if_pending != "keep":
             raise InvalidArgument(f"if_pending can only be 'keep', not {if_pending!r:.40}")

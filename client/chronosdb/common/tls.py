@@ -74,6 +74,7 @@ def pinned_context(*certificates: bytes) -> ssl.SSLContext:
 
 
 def _context(protocol: int, ca: str, cert: str, key: str) -> ssl.SSLContext:
+    """Build a context with the settings that clients and servers share, and load its files."""
     context = ssl.SSLContext(protocol)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.options |= ssl.OP_NO_RENEGOTIATION
@@ -199,6 +200,7 @@ class TlsSession:
         return names[0] if len(names) == 1 else None
 
     def _explain(self, error: ssl.SSLError) -> TlsError:
+        """Convert an OpenSSL error to a TlsError that says which side failed, and why."""
         if isinstance(error, ssl.SSLCertVerificationError):
             return TlsError(
                 f"cannot verify the TLS certificate of {self._remote}:"

@@ -68,6 +68,7 @@ class FrameDecoder:
         return len(self._buffer), _LENGTH.unpack_from(self._buffer)[0] if known else 0
 
     def _length_error(self, length: int) -> ProtocolError:
+        """Return the error for an invalid frame length, with a hint if the bytes are HTTP."""
         if length == 0:
             return ProtocolError("received a frame of 0 bytes; a frame must hold one message")
         start = length.to_bytes(LENGTH_BYTES, "big")

@@ -439,6 +439,7 @@ class DeadLetters:
         return Pages(self._cluster, self._topics, topic, selection, create_group=create_group)
 
     async def _warn_of_other_groups(self, topic: str, letter: DeadLetter) -> None:
+        """Log a warning if a redrive also reaches groups other than the one that failed."""
         try:
             reply = await self._cluster.call(m.ListGroups(0, topic))
         except ChronosError:
@@ -457,6 +458,7 @@ class DeadLetters:
         await self._topics.routed(topic, partial(self._publish_to, topic, letters))
 
     async def _publish_to(self, topic: str, letters: Sequence[Found], partitions: int) -> None:
+        """Publish the redriven events of `letters`, with one batch for each partition."""
         rows: defaultdict[int, list[Row]] = defaultdict(list)
         for found in letters:
             number = partition_for(found.letter.key, found.row.message_id, partitions)

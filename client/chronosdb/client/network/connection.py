@@ -423,6 +423,7 @@ class Connection:
             self._dispatch(message)
 
     def _dispatch(self, message: m.Message) -> None:
+        """Pass a received message to the subscription, replay or request that it belongs to."""
         match message:
             case m.Deliver() | m.Reclaim() | m.Inquire() | m.AskLeases() | m.TakenBack():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.

@@ -79,6 +79,7 @@ class DefaultConnection:
         raise to_error(self._failure)
 
     async def _reconnect(self) -> Connection | None:
+        """Dial until a node accepts the client. Return None if all reject it permanently."""
         while True:
             try:
                 connection = await self._dialer.dial()

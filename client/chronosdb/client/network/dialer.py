@@ -117,6 +117,7 @@ class Dialer:
         raise min(failures, key=lambda error: type(error) is ConnectionLost)
 
     async def _handshake(self, stream: ByteStream, address: Address) -> Connection:
+        """Start TLS if configured, and exchange Hello and Welcome. Close the stream on failure."""
         session = Session(Role.CLIENT)
         try:
             if self.tls is not None:
@@ -144,6 +145,7 @@ async def _first_message(stream: ByteStream, session: Session) -> object:
 
 
 def _accepted(message: object) -> m.Welcome:
+    """Return the node's first message if it is a usable Welcome, or else raise the reason."""
     match message:
         case m.Failed():
             raise to_error(message)

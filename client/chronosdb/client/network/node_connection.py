@@ -77,6 +77,10 @@ class NodeConnection:
         self._scope.cancel()
 
     async def _run(self) -> None:
+        """Connect once and serve the connection until it is lost.
+
+        A later `reach` connects again.
+        """
         with anyio.CancelScope() as self._scope:
             try:
                 connection = await self._dial()

@@ -153,6 +153,7 @@ class ConnectionPool:
         return connection
 
     def _add_node(self, address: str) -> NodeConnection:
+        """Add an unopened connection to `address`, or raise Overloaded if the pool is full."""
         if len(self._by_address) >= MAX_NODE_CONNECTIONS:
             raise Overloaded(
                 f"the client has reached its limit of {MAX_NODE_CONNECTIONS} connections"

@@ -505,6 +505,10 @@ class Channel(StdChannel):
         return message
 
     def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:
+        """Build the kombu message for an envelope.
+
+        If its task is revoked, tell the worker first.
+        """
         if envelope.revoked:
             mark_revoked(envelope.task_id)
         route = {"exchange": envelope.exchange, "routing_key": envelope.routing_key}

@@ -4,8 +4,8 @@ We compare each message's fields with the request that the worker is running. We
 signal `before_task_publish`, because we need the answer while kombu connects, before it shows us
 the message.
 
-A retry or a replacement has the running task's id, or leads to a task that has it. A callback has
-nothing to tell it from a task that the body sends, so `name_continuations` gives it an id beforehand.
+A retry or a replacement has the running task's id, or leads to a task that has it. A callback looks
+like any task that the running one sends itself, so `name_continuations` gives it an id beforehand.
 """
 
 from __future__ import annotations

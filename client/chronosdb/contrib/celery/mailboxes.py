@@ -207,7 +207,7 @@ class Mailboxes:
         start_daemon(bind, "chronosdb-celery")
 
     def _missed(self, topic: str, exchange: str) -> list[ReplayedEvent]:
-        """Return the messages for this process that were sent since `bind_soon`, if it was called."""
+        """Return the messages for this process that it has missed since `bind_soon`, if any."""
         if (since_ms := self._missed_since_ms.get(exchange)) is None:
             return []
         events = self._db.replay(topic, by="fired", start=since_ms)

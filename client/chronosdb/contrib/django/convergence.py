@@ -137,6 +137,7 @@ class Convergence:
         return False
 
     def _put(self, name: str) -> None:
+        """Store one schedule as the settings define it, and remember its generation."""
         arguments = self._wanted[name]
         self._topics.create(arguments["topic"])
         try:

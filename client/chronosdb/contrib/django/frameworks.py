@@ -32,6 +32,7 @@ class Framework(NamedTuple):
 
 
 def _available() -> list[Framework]:
+    """Return the task frameworks that are installed, or raise ImproperlyConfigured if none is."""
     found = []
     with suppress(ImportError):
         found.append(

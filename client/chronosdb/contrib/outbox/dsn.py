@@ -56,6 +56,7 @@ def open_table(dsn: str) -> Iterator[Table]:
 
 @contextmanager
 def _postgresql(dsn: str) -> Iterator[object]:
+    """Connect with psycopg, and convert its errors to SqlError, also inside the block."""
     try:
         import psycopg  # noqa: PLC0415 - optional
     except ImportError:

@@ -49,6 +49,7 @@ def adapt(connection: Any) -> Sql:
 
 
 def _recognize(connection: Any) -> Sql:
+    """Wrap a connection by its kind, or raise TypeError if it is async or of an unknown kind."""
     if inspect.iscoroutinefunction(getattr(connection, "commit", None)):
         raise TypeError(
             "the outbox needs a blocking connection; with SQLAlchemy's asyncio extension, use"

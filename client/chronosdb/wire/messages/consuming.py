@@ -288,7 +288,10 @@ class Inquire(Message, frozen=True, array_like=True, tag=339):
 
 
 class Buffered(Message, frozen=True, array_like=True, tag=340):
-    """The answer to `Inquire`, which follows any `Release` that it caused. `runs` is as in `Ack`."""
+    """The answer to `Inquire`: the buffered events, with `runs` as in `Ack`.
+
+    It is sent after any `Release` that the inquiry has caused.
+    """
 
     sender = "client"
     large = True

@@ -77,6 +77,7 @@ class Command(BaseCommand):
 
     @override
     def handle(self, *_args: Any, **options: Any) -> None:
+        """Create the topics, register a handler for each, and run the worker until it stops."""
         backend = _backend(options["backend"])
         _configure_logging(options["verbosity"])
         worker_id = f"{platform.node()[:48]}:{os.getpid()}"
