@@ -44,7 +44,7 @@ _BOOKKEEPING: Final = {
     Kind.ERASE,
     Kind.KEEP,
     Kind.FAILURE,
-    Kind.RECEIPT,
+    Kind.RESULT,
     Kind.ENQUEUE,
     Kind.RECEIVED,
     Kind.RELAYED,

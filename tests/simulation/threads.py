@@ -94,7 +94,7 @@ class SteppedThreads:
         report_later(partial(self.run_urgent, file.fdatasync), done)
         return True
 
-    def read_briefly(self, read: Callable[[], None]) -> None:
+    def read_on_loop(self, read: Callable[[], None]) -> None:
         """Make a read at once, unless `stall_s` says that it has to wait."""
         if stall_s := self.stall_s():
             raise ReadNeeded(partial(self._complete_read, read, stall_s))

@@ -78,12 +78,12 @@ class InlineThreads(Threads):
         return function(*args)
 
     @override
-    def read_briefly(self, read: Callable[[], None]) -> None:
+    def read_on_loop(self, read: Callable[[], None]) -> None:
         async def complete(released: trio.Event) -> None:
             await released.wait()
             read()
 
-        if (held := self._held.get("read_briefly")) is not None:
+        if (held := self._held.get("read_on_loop")) is not None:
             raise ReadNeeded(partial(complete, held))
         read()
 
@@ -91,7 +91,7 @@ class InlineThreads(Threads):
     def held(self, name: str) -> Iterator[None]:
         """Pause worker-thread jobs whose function is named `name` until the context exits.
 
-        The name "read_briefly" stalls the event loop's reads instead.
+        The name "read_on_loop" stalls the event loop's reads instead.
         """
         self._held[name] = released = trio.Event()
         try:

@@ -37,8 +37,8 @@ _DIALLER, _ACCEPTOR = (LocalNode("c1", name, f"birth of {name}", _SECRET) for na
 _NONCES = bytes(32), b"\1" * 32
 _PEER_LIST = PeerList(
     {
-        "n1": PeerInfo("n1:1", _DIALLER.birth),
-        "n2": PeerInfo("n2:1", _ACCEPTOR.birth),
+        "n1": PeerInfo("n1:1", _DIALLER.directory_id),
+        "n2": PeerInfo("n2:1", _ACCEPTOR.directory_id),
         "gone": PeerInfo("gone:1", removed=True),
     }
 )
@@ -83,7 +83,7 @@ def _as_acceptor(frames: list[bytes]) -> Feature:
         return _as_told(refused)
     transcript = _transcript(frames[0], challenge)
     assert _mac(_SECRET, "dialler", transcript) in frames[1]
-    assert _PEER_LIST.check_peer(answering.peer, _DIALLER.birth, _DIALLER.level) is None
+    assert _PEER_LIST.check_peer(answering.peer, _DIALLER.directory_id, _DIALLER.level) is None
     assert len(framed(verdict)) < HANDSHAKE_BYTES_MAX
     assert keys.dialler != keys.acceptor
     return "let in"

@@ -117,8 +117,8 @@ async def test_a_lost_cancel_id_restores_nothing(clock, lost_id):
 
 async def test_an_undo_does_not_wait_for_a_read_per_event(clock, monkeypatch):
     reads = []
-    read = InlineThreads.read_briefly
-    monkeypatch.setattr(InlineThreads, "read_briefly", lambda *call: reads.append(read(*call)))
+    read = InlineThreads.read_on_loop
+    monkeypatch.setattr(InlineThreads, "read_on_loop", lambda *call: reads.append(read(*call)))
     async with topic(clock) as (_, db):
         events = [prepare_event("t", b"", key=str(n), at=FAR_MS) for n in range(1000)]
         await db.publish_many("t", events)

@@ -217,7 +217,7 @@ def test_only_deliveries_delayed_by_the_outage_are_excluded() -> None:
     for due_ms, received_ms in ((1990, 3050), (2500, 3050), (3060, 3061)):
         deliver(ledger, FakeDelivery(f"due at {due_ms}", schedule_ts=due_ms), received_ms)
     assert ledger.back_ms == 3050
-    assert [receipt.due_ms for receipt in ledger.outside_the_gap()] == [1500, 3060]
+    assert [arrival.due_ms for arrival in ledger.outside_the_gap()] == [1500, 3060]
 
 
 @pytest.mark.parametrize(("percent", "value"), [(50, 2), (51, 3), (75, 3), (99, 4), (100, 4)])

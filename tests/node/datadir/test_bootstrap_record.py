@@ -43,7 +43,10 @@ def test_the_record_is_written_once_and_survives_a_power_cut(disk) -> None:
 
 
 def test_each_directory_gets_its_own_id() -> None:
-    assert _write(MemoryDisk(), peers={}).birth != _write(MemoryDisk(), peers={}, seed=2).birth
+    assert (
+        _write(MemoryDisk(), peers={}).directory_id
+        != _write(MemoryDisk(), peers={}, seed=2).directory_id
+    )
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,7 @@ def test_the_peer_list_survives_a_power_cut(disk) -> None:
 def test_the_metadata_overrides_the_stored_peer_list() -> None:
     known = {"b": PeerInfo("b:1"), "c": PeerInfo("c:1", "old")}
     nodes = {
-        "b": NodeInfo("b", "", 0, "b:2", birth="x"),
+        "b": NodeInfo("b", "", 0, "b:2", directory_id="x"),
         "c": NodeInfo("c", "", 0, state=NodeState.LEFT),
         "d": NodeInfo("d", "", 0, "d:1"),
     }

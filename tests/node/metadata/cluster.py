@@ -47,7 +47,7 @@ class Machine(PartialNode):
     async def start(self) -> None:
         assert self.life is None
         record = read_bootstrap_record(self.disk, "/d/charter")
-        life = Life(self, record.birth)
+        life = Life(self, record.directory_id)
         listeners = await life.network.listen(self.name, 1)
         cluster = Cluster(record, life.peers, life.calls, listeners, self.world.options)
         life.metadata = Metadata(life.env, "/d", self.name, cluster)

@@ -75,14 +75,14 @@ def test_the_space_of_ids_is_freed_a_window_after_their_events_end():
     assert sum(len(row) for _, row in partition.store.scan(b"ids:", b"ids;")) < 1000
 
 
-def test_receipts_are_deleted_after_the_window():
+def test_results_are_deleted_after_the_window():
     partition = BarePartition()
-    partition.write(records.receipt(b"old", 7, partition.now_ms, 1))
+    partition.write(records.result(b"old", 7, partition.now_ms, 1))
     partition.save()
     partition.recover(partition.store)
-    assert partition.state.receipts.get(b"old") == 7
+    assert partition.state.results.get(b"old") == 7
     partition.now_ms += 2 * WINDOW_MS
     partition.publish(0)
     partition.state.slide_window(partition.now_ms, WINDOW_MS)
     partition.save()
-    assert partition.state.receipts.get(b"old") is None
+    assert partition.state.results.get(b"old") is None

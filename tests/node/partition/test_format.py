@@ -68,7 +68,7 @@ def example_records() -> list[Draft]:
         records.cancel(moved.offsets, second, 1),
         carried(),
         records.groups([billing()], second, 1),
-        records.atomic([records.receipt(b"t", 3, second, 1)]),
+        records.atomic([records.result(b"t", 3, second, 1)]),
         relay_records.enqueue([relay_records.Entry(target, b"\0", bytes(third().blob))], second, 1),
         relay_records.received({b"s": serial}, second, 1),
         relay_records.relayed(target, serial, second, 1),

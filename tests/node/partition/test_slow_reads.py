@@ -16,7 +16,7 @@ class SlowReads:
     def __init__(self, node, monkeypatch, seconds=0.1):
         self.count = 0
         self._seconds = seconds
-        monkeypatch.setattr(node.node._env.disk_watch, "_read_briefly", self._begin)
+        monkeypatch.setattr(node.node._env.disk_watch, "_read_on_loop", self._begin)
 
     def _begin(self, read):
         raise ReadNeeded(partial(self._complete, read))
@@ -94,7 +94,7 @@ async def test_status_names_a_partition_that_commits_nothing(clock):
         await db.publish("t", b"x", after=3600)
         await trio.sleep(2)
         async with trio.open_nursery() as nursery:
-            with node.threads.held("read_briefly"):
+            with node.threads.held("read_on_loop"):
                 nursery.start_soon(db.publish, "t", b"x")
                 await trio.sleep(9)
                 assert not (await db.cluster.status()).problems

@@ -75,7 +75,7 @@ def test_an_empty_secret_works():
         (replace(A, cluster_id="c2"), Refusal.CLUSTER, "this is cluster c1, not c2"),
         (replace(A, node_id="b"), Refusal.OWN_NAME, "node ids must be unique"),
         (replace(A, node_id="x"), Refusal.UNKNOWN, "node x is not admitted"),
-        (replace(A, birth="other"), Refusal.BIRTH, "another data directory"),
+        (replace(A, directory_id="other"), Refusal.DIRECTORY, "another data directory"),
         (
             replace(A, secret=b"guess"),
             Refusal.SECRET,
@@ -117,8 +117,8 @@ def test_a_protocol_mismatch_names_both_versions():
 def test_the_dialler_validates_the_acceptor():
     """A node that lost its disk must never receive a vote request."""
     with pytest.raises(Refused, match="another data directory") as caught:
-        _handshake(acceptor=replace(B, birth="empty"))
-    assert caught.value.refusal is Refusal.BIRTH
+        _handshake(acceptor=replace(B, directory_id="empty"))
+    assert caught.value.refusal is Refusal.DIRECTORY
     assert not caught.value.proven
 
 

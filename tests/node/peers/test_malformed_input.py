@@ -79,7 +79,7 @@ class Port:
 
 
 class _AcceptAll:
-    def check_peer(self, _node: str, _birth: str, _level: int) -> None:
+    def check_peer(self, _node: str, _directory_id: str, _level: int) -> None:
         return None
 
 

@@ -182,8 +182,8 @@ async def test_corruption_found_by_dedup_expiry_crashes_no_node(
         leader = await w.leader()
         for n in range(40):
             assert await publish(leader, f"{n}", payload=bytes(200)) == Placement(n)
-        # Expiry reads the log only in a partition that has receipts.
-        w[name].replica_manager._replicas[1, 0].opened.state.receipts.add(b"token", 1)
+        # Expiry reads the log only in a partition that has stored results.
+        w[name].replica_manager._replicas[1, 0].opened.state.results.add(b"token", 1)
         await trio.sleep(6)
         damaged = [r for r in w[name].records() if r.kind == Kind.PUBLISH][place]
         assert w[name].flip(damaged, 50)

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from chronosdb.node.runtime.agenda import Lane
+from chronosdb.node.runtime.agenda import WakeQueue
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.testing.clock import WallClock
 from tests.support.agendas import DrivenAgenda
@@ -127,12 +127,12 @@ async def test_work_for_the_next_turn_queues_behind_the_others(autojump_clock):
     assert run.calls == [("b", 0), ("a", 0)]
 
 
-async def test_a_lane_runs_few_callbacks_in_each_turn(autojump_clock):
+async def test_a_queue_runs_few_callbacks_in_each_turn(autojump_clock):
     run = Run(autojump_clock)
     called = []
-    lane = Lane(run.agenda, 2)
+    queue = WakeQueue(run.agenda, 2)
     for number in range(5):
-        lane.add(partial(called.append, number))
+        queue.add(partial(called.append, number))
     for count in (2, 4, 5):
         run.agenda.run_turn(START_MS)
         assert called == list(range(count))

@@ -10,7 +10,7 @@ async def test_a_read_outside_an_attempt_is_reported(node, db, blocking_reads, m
     await node.restart()
     assert await db.get("t", "a")
     assert not blocking_reads
-    monkeypatch.setattr(events, "briefly", operator.call)
+    monkeypatch.setattr(events, "try_read", operator.call)
     assert await db.get("t", "a")
     assert any("Partition.find" in callers for callers in blocking_reads)
     blocking_reads.clear()

@@ -9,7 +9,7 @@ import trio
 
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly, patiently
+from chronosdb.node.runtime.loop_reads import ReadNeeded, read_retrying, try_read
 from chronosdb.node.runtime.watched_views import WatchedViews
 from chronosdb.wal import LevelKV, MemoryKV
 from tests.support.in_process import topic_broker
@@ -23,22 +23,22 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
     views = root.namespaced(b"p")
     keys = [key for key, _ in ROWS]
     views.write(ROWS)
-    assert await patiently(lambda: list(views.scan())) == ROWS
-    assert await patiently(views.get_many, keys) == [b"x"] * len(ROWS)
+    assert await read_retrying(lambda: list(views.scan())) == ROWS
+    assert await read_retrying(views.get_many, keys) == [b"x"] * len(ROWS)
     disk = threading.Event()
     get = LevelKV.get_many
     found = []
     monkeypatch.setattr(LevelKV, "get_many", lambda *args: disk.wait(20) and get(*args))
 
     async def read(key):
-        found.append(await patiently(views.get, key))
+        found.append(await read_retrying(views.get, key))
 
     async with trio.open_nursery() as nursery:
         for key in keys[:3]:
             nursery.start_soon(read, key)
         await trio.sleep(0.1)
         with pytest.raises(ReadNeeded):
-            briefly(views.get, keys[-1])
+            try_read(views.get, keys[-1])
         assert found == []
         assert views.last() == keys[-1]
         disk.set()
@@ -53,7 +53,7 @@ async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(
     other = await node.connect()
     await client.publish(event("b"))
     async with trio.open_nursery() as nursery:
-        with node.threads.held("read_briefly"):
+        with node.threads.held("read_on_loop"):
             request = await client.publish_later(event("a"))
             found = []
 
@@ -75,7 +75,7 @@ async def test_a_stalled_load_of_timers_loses_none(clock):
         await node.restart()
         await client.reconnect()
         await client.subscribe("g", credit=1000)
-        with node.threads.held("read_briefly"), node.threads.held("read"):
+        with node.threads.held("read_on_loop"), node.threads.held("read"):
             clock.jump(120)
             await trio.sleep(1)
         assert [one.offset for one in await client.drain(1000)] == list(range(300))
@@ -94,7 +94,7 @@ async def test_a_slow_read_is_made_once(tmp_path, monkeypatch):
 
     monkeypatch.setattr(LevelKV, "get_many", slow)
     keys = [key for key, _ in ROWS[:3]]
-    assert await patiently(lambda: list(map(root.get, keys))) == [b"x"] * 3
+    assert await read_retrying(lambda: list(map(root.get, keys))) == [b"x"] * 3
     assert calls == [[key] for key in keys]
     root.close()
 
@@ -138,7 +138,7 @@ async def test_a_kept_read_is_never_older_than_a_write(seed):
     def read():
         return views.get(keys[2]), list(views.scan(keys[1])), views.get_many(keys[5:9])
 
-    assert await patiently(read, resumed=write) == read()
+    assert await read_retrying(read, resumed=write) == read()
 
 
 async def test_writes_to_other_rows_cost_a_reader_nothing():
@@ -150,5 +150,5 @@ async def test_writes_to_other_rows_cost_a_reader_nothing():
         views.write([ROWS[500]], [ROWS[600][0]])
         root.namespaced(b"q").delete_range(b"")
 
-    await patiently(lambda: (views.get(ROWS[0][0]), next(views.scan())), resumed=write)
+    await read_retrying(lambda: (views.get(ROWS[0][0]), next(views.scan())), resumed=write)
     assert len(waits) == 2

@@ -102,7 +102,7 @@ async def test_a_commit_whose_response_is_lost_gets_the_same_answer(autojump_clo
         assert await stored(db) == [b"0"]
 
 
-async def test_a_commit_whose_receipt_has_expired_is_not_reported_as_refused(autojump_clock):
+async def test_a_commit_whose_result_has_expired_is_not_reported_as_refused(autojump_clock):
     settings = {"dedup_window_ms": 1000, "checkpoint_interval_ms": 200}
     async with (
         stage(autojump_clock, **settings) as (node, db, events),

@@ -16,7 +16,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.page import fitting
-from chronosdb.node.partition.writing import cancel_receipts
+from chronosdb.node.partition.writing import cancel_results
 from chronosdb.node.partition.writing.restore import RestoreProposal
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.replay.cancel_scan import Cancels, CancelScan
@@ -56,13 +56,13 @@ class Restorer:
         start = await leader.events.in_thread(
             partial(first_place, history, replay, leader.id.topic_id)
         )
-        token = None
+        result_id = None
         if isinstance(request, m.UndoCancel):
-            token = cancel_receipts.bulk_token(request.cancel_id)
-            if (began_ms := await leader.read(leader.receipt, token)) is None:
+            result_id = cancel_results.bulk_result_id(request.cancel_id)
+            if (began_ms := await leader.read(leader.stored_result, result_id)) is None:
                 return m.Restored(NO_REQUEST, m.RestoreCounts(), None, None)
             span = Span(max(span.start_ms, began_ms), span.end_ms)
-        scan = CancelScan(history, start, start.until, span, follows=False, token=token)
+        scan = CancelScan(history, start, start.until, span, follows=False, result_id=result_id)
         found = await scan.step()
         counts = Counter[str]()
         at_ms = scan.at_ms
@@ -95,11 +95,11 @@ class Restorer:
         ids = batch.ids()
         # Only an undo leaves alone the events that were cancelled again.
         undone = [
-            cancel_receipts.Cancelled(offset, batch.key(row), found.marks.item(row))
+            cancel_results.Cancelled(offset, batch.key(row), found.marks.item(row))
             for row, offset in enumerate(offsets if isinstance(request, m.UndoCancel) else ())
         ]
-        find_barred = partial(cancel_receipts.repeated, undone)
-        barred = await leader.read(find_barred, leader.receipts)
+        find_barred = partial(cancel_results.repeated, undone)
+        barred = await leader.read(find_barred, leader.stored_results)
         holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
         schedules = self._metadata.view.schedules

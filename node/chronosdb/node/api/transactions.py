@@ -62,14 +62,18 @@ class Transactions:
         broker.relay.write_effects = superseder.write
 
     async def commit(
-        self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
+        self,
+        leader: Partition,
+        request_id: bytes,
+        inputs: Inputs,
+        effects: Sequence[m.TopicEffects],
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
         routed, dropped = await self._routed(leader, effects)
 
         async def commit(fired: FiredEvents) -> CommitResult:
             return await await_callback(
-                partial(leader.commit, Transaction(token, routed, inputs), fired)
+                partial(leader.commit, Transaction(request_id, routed, inputs), fired)
             )
 
         own = None if isinstance(routed, ChronosError) else routed.get(leader.log_name)
@@ -90,7 +94,7 @@ class Transactions:
             leader.publish,
             batch,
             acks=request.acks,
-            token=request.token,
+            request_id=request.token,
             reuse=reuse,
             elsewhere=entries,
         )
@@ -146,10 +150,12 @@ class Transactions:
     ) -> m.Committed:
         """Commit effects in the internal topic that remembers each user's transaction ids."""
         _check_size(effects)
-        token = blake2b(m.encode((user, transaction_id)), digest_size=16).digest()
+        request_id = blake2b(m.encode((user, transaction_id)), digest_size=16).digest()
         topic = await self._broker.transaction_topic()
-        index = partition_for(None, token, topic.partitions)
-        return await self._broker.router.call(ForwardTransact(topic.name, index, token, effects))
+        index = partition_for(None, request_id, topic.partitions)
+        return await self._broker.router.call(
+            ForwardTransact(topic.name, index, request_id, effects)
+        )
 
     async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
         done = Future[Placement | ChronosError]()

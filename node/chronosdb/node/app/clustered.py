@@ -173,7 +173,7 @@ class ClusterMode:
         me = LocalNode(
             bootstrap_record.cluster_id,
             bootstrap_record.node_id,
-            bootstrap_record.birth,
+            bootstrap_record.directory_id,
             secret,
             env.supported_level,
         )

@@ -54,11 +54,11 @@ from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import ControlAdmin
+from chronosdb.node.groups.enforcing import ControlEnforcer
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pulling.puller import Puller
 from chronosdb.node.groups.pulling.server import PullServer
-from chronosdb.node.groups.steering import Steering
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
 from chronosdb.node.health.late_node import late_node
@@ -255,9 +255,9 @@ class Node:
         scrubber = self._scrubber(mode, overview)
         self._add_checks(overview, identity, broker, load)
         overview.add_check(partial(silent_member_notices, backend.consumers))
-        upkeep = self._partition_upkeep(mode, backend, opener, server)
+        partition_tasks = self._partition_tasks(mode, backend, opener, server)
         async with trio.open_nursery() as nursery:
-            for task in (self.service.run, *upkeep, backend.coordinator.run):
+            for task in (self.service.run, *partition_tasks, backend.coordinator.run):
                 nursery.start_soon(task)
             nursery.start_soon(self._run_history, mode, backend)
             if (driver := current_driver()) is not None:
@@ -336,7 +336,7 @@ class Node:
         if self._config.http is not None or not mode.fanout.standalone:
             await backend.histories.run()
 
-    def _partition_upkeep(
+    def _partition_tasks(
         self, mode: NodeMode, backend: Backend, opener: PartitionOpener, server: Server
     ) -> list[Callable[[], Awaitable[None]]]:
         """Connect retention, topic settings and group controls to partitions; return their tasks."""
@@ -345,13 +345,13 @@ class Node:
         senders = opener.loop.senders
         retention = Retention(self._env, broker)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
-        steering = Steering(
+        enforcer = ControlEnforcer(
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
         )
         _install_hooks(
-            backend, settings, steering, server, LogTimeKeeper(clock, mode.metadata, broker)
+            backend, settings, enforcer, server, LogTimeKeeper(clock, mode.metadata, broker)
         )
-        return [retention.run, settings.run, steering.run, backend.kafka_transactions.run]
+        return [retention.run, settings.run, enforcer.run, backend.kafka_transactions.run]
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -511,7 +511,7 @@ class Node:
 def _install_hooks(
     backend: Backend,
     settings: LiveSettings,
-    steering: Steering,
+    enforcer: ControlEnforcer,
     server: Server,
     times: LogTimeKeeper,
 ) -> None:
@@ -524,13 +524,13 @@ def _install_hooks(
         backend.broker.relay.watch(partition)
         backend.kafka_transactions.watch(partition)
         settings.add(partition)
-        steering.led(partition)
+        enforcer.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
         lineage.deposed(partition)
         settings.remove(partition)
-        steering.deposed(partition)
+        enforcer.deposed(partition)
         backend.consumers.deposed(partition)
 
     hooks = backend.broker.hooks

@@ -430,7 +430,7 @@ class Broker:
         return policy_for(self._defaults.retry, topic, self.topic(topic).settings)
 
     def dedup_window_ms(self, topic: str) -> int:
-        """Return how long a topic remembers ids and receipts, or raise NotFound."""
+        """Return how long a topic remembers ids and stored results, or raise NotFound."""
         return options_for(self._defaults.commit, self.topic(topic).settings).dedup_window_ms
 
     def max_delay_ms(self, topic: str) -> int:

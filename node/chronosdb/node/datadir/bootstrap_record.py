@@ -26,8 +26,8 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
     format: int
     cluster_id: str
     node_id: str
-    #: The random directory id. Invariant: a node with the same id has never lost its directory.
-    birth: str
+    #: Random. Invariant: a node with the same id has never lost its directory.
+    directory_id: str = msgspec.field(name="birth")
     #: This node's peer address.
     address: str
     #: The other initial nodes and their peer addresses.
@@ -61,8 +61,10 @@ def write_bootstrap_record(
         raise ConfigError([f"node {node_id} cannot be its own peer"])
     if joins and not peers:
         raise ConfigError(["a joining node needs the address of an existing node: set join"])
-    birth = f"{random.getrandbits(_DIRECTORY_ID_BITS):032x}"
-    record = BootstrapRecord(_FORMAT, cluster_id, node_id, birth, address, dict(peers), joins)
+    directory_id = f"{random.getrandbits(_DIRECTORY_ID_BITS):032x}"
+    record = BootstrapRecord(
+        _FORMAT, cluster_id, node_id, directory_id, address, dict(peers), joins
+    )
     disk.write_file_atomic(path, msgspec.json.encode(record))
     return record
 

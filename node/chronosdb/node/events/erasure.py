@@ -230,8 +230,10 @@ class Eraser:
             pending = sum(offset in leader.timers.pending for offset in new)
             return f.KeyErased(len(new), pending, following)
         if not (offsets or self._may_have_leftovers(leader, request.key)):
-            stored = await leader.read(leader.receipt, request.token) if request.token else None
-            return f.KeyErased(*Counts.of_receipt(stored), following)
+            stored = (
+                await leader.read(leader.stored_result, request.token) if request.token else None
+            )
+            return f.KeyErased(*Counts.of_result(stored), following)
         unfired = [offset for offset in offsets if offset in leader.timers.pending]
         # First, so that no failure of these events is logged after their erasure.
         positions = await self._end_deliveries(leader, offsets)
@@ -323,9 +325,9 @@ def _failures(leader: Partition, positions: RunSet) -> list[int]:
     return failures
 
 
-async def _write(leader: Partition, erasure: Erasure, token: bytes = b"") -> Counts:
+async def _write(leader: Partition, erasure: Erasure, request_id: bytes = b"") -> Counts:
     return await await_callback_in_time(
-        lambda outcome: leader.submit(EraseProposal(erasure, outcome, token))
+        lambda outcome: leader.submit(EraseProposal(erasure, outcome, request_id))
     )
 
 

@@ -10,7 +10,7 @@ from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.writing import links
-from chronosdb.node.partition.writing.effects import RECEIPT_BYTES
+from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.proposals import WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
@@ -88,4 +88,4 @@ def _relink(leader: Partition, offsets: list[int], present: dict[int, int]) -> N
         return records.atomic(links.note_all(staging, targets))
 
     with suppress(Overloaded, NotLeader):  # The next search tries again.
-        leader.submit(WriteProposal(draft, ignore, RECEIPT_BYTES * len(targets), sheddable=True))
+        leader.submit(WriteProposal(draft, ignore, RESULT_BYTES * len(targets), sheddable=True))

@@ -124,7 +124,9 @@ def _calls(effects: Effects, shared: Terms | None) -> Iterator[_Call]:
 
 async def _superseded(leader: Partition, message_id: bytes, key: bytes | None) -> list[int]:
     """Return the positions of the unfinished events that precede an id's last replacement."""
-    replacement = await leader.read(leader.receipt, links.superseded_token(message_id, key))
+    replacement = await leader.read(
+        leader.stored_result, links.superseded_result_id(message_id, key)
+    )
     if replacement is None:
         return []
     events = await id_history.unfinished_before(leader, replacement)

@@ -239,7 +239,7 @@ class GroupAdmin:
         async with self._locked(topic, name, force=False) as lock:
             await self._request_leaders(
                 topic,
-                lambda left: f.EndGroup(topic, name, lock.token, left),
+                lambda left: f.EndGroup(topic, name, lock.lock_id, left),
                 f.GroupEnded,
                 lambda reply: reply.partitions,
                 lock=lock,
@@ -253,10 +253,10 @@ class GroupAdmin:
         self, topic: str, name: str, to: str | int, lock: f.LockGroup | None
     ) -> list[m.GroupMove]:
         """Reset a group's cursor in every partition. If `lock` is None, only preview the result."""
-        token, dry_run = ("none", True) if lock is None else (lock.token, False)
+        lock_id, dry_run = ("none", True) if lock is None else (lock.lock_id, False)
         replies = await self._request_leaders(
             topic,
-            lambda left: f.ResetCursors(topic, name, token, left, to, dry_run),
+            lambda left: f.ResetCursors(topic, name, lock_id, left, to, dry_run),
             m.GroupMoved,
             lambda reply: [move.partition for move in reply.moves],
             lock=lock,
@@ -275,8 +275,8 @@ class GroupAdmin:
             ChronosError: another request holds the lock, or a partition leader is unreachable.
         """
         self._locks_taken += 1
-        token = f"{self._fanout.me}/{self._clock.now_ms()}/{self._locks_taken}"
-        lock = f.LockGroup(topic, name, token, _LOCK_TTL_MS, force)
+        lock_id = f"{self._fanout.me}/{self._clock.now_ms()}/{self._locks_taken}"
+        lock = f.LockGroup(topic, name, lock_id, _LOCK_TTL_MS, force)
         if self._fanout.standalone:
             async with self._consumers.changing.exclusive((topic, name)):
                 self._broker.group(topic, name)  # The previous holder may have deleted the group.
@@ -290,7 +290,7 @@ class GroupAdmin:
         finally:
             # Include nodes fenced meanwhile: they may lead again before the lock expires.
             nodes = sorted({*locked_nodes, *self._fanout.nodes()})
-            unlock = f.UnlockGroup(topic, name, token)
+            unlock = f.UnlockGroup(topic, name, lock_id)
             with trio.CancelScope(shield=True):
                 await self._fanout.each(nodes, unlock, m.Done, within_ms=_UNLOCK_TIMEOUT_MS)
 
@@ -305,16 +305,16 @@ class GroupAdmin:
         _check_no_members(lock, len(members), hint)
 
     @asynccontextmanager
-    async def _under_lock(self, key: GroupKey, token: str) -> AsyncIterator[None]:
+    async def _under_lock(self, key: GroupKey, lock_id: str) -> AsyncIterator[None]:
         """Block joins to a consumer group on this node during the group's reset or deletion.
 
-        Raises Overloaded if the group lock identified by `token` has expired.
+        Raises Overloaded if the group lock identified by `lock_id` has expired.
         """
         if self._fanout.standalone:  # `_locked` already holds the mutex.
             yield
             return
         async with self._consumers.changing.exclusive(key):
-            self._consumers.locks.check_held(key, token)
+            self._consumers.locks.check_held(key, lock_id)
             yield
 
     async def _request_leaders(
@@ -371,12 +371,12 @@ class GroupAdmin:
             members = self._local.member_names(*key)
             if message.force or not members:
                 owner_exists = partial(self._fanout.has_node, peer)
-                self._consumers.locks.put(key, message.token, message.for_ms / 1000, owner_exists)
+                self._consumers.locks.put(key, message.lock_id, message.for_ms / 1000, owner_exists)
         return f.GroupLocked(members)
 
     async def _serve_unlock(self, _peer: str, message: f.UnlockGroup) -> m.Done:
         await trio.lowlevel.checkpoint()
-        self._consumers.locks.release((message.topic, message.group), message.token)
+        self._consumers.locks.release((message.topic, message.group), message.lock_id)
         return m.Done(f.NO_REQUEST)
 
     async def _serve_reset(self, _peer: str, message: f.ResetCursors) -> m.GroupMoved:
@@ -384,13 +384,13 @@ class GroupAdmin:
         if message.dry_run:
             moves = [move for _, move in self._local.moves(*key, message.to, message.partitions)]
         else:
-            async with self._under_lock(key, message.token):
+            async with self._under_lock(key, message.lock_id):
                 moves = await self._local.reset(*key, message.to, message.partitions)
         return m.GroupMoved(f.NO_REQUEST, moves)
 
     async def _serve_end(self, _peer: str, message: f.EndGroup) -> f.GroupEnded:
         key = (message.topic, message.group)
-        async with self._under_lock(key, message.token):
+        async with self._under_lock(key, message.lock_id):
             return f.GroupEnded(await self._local.end(*key, message.partitions))
 
 

@@ -1,6 +1,6 @@
 """Creates groups, and changes their stored controls: the pause, the limits and the retry settings.
 
-The controls are metadata, so any node accepts a change. `steering` applies them to deliveries.
+The controls are metadata, so any node accepts a change. `enforcing` applies them to deliveries.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
@@ -119,9 +119,9 @@ class StorageCheck:
         now_ms = self.env.clock.now_ms()
         for partition in self.partition_manager.open_partitions():
             with suppress(ReadNeeded):  # Status must not wait for the disk that it reports on.
-                for group, nbytes in briefly(partition.trimmer.pinned_bytes, now_ms).items():
+                for group, nbytes in try_read(partition.trimmer.pinned_bytes, now_ms).items():
                     pinned[partition.id.topic, group] += nbytes
-                if nbytes := briefly(partition.trimmer.window_bytes, now_ms):
+                if nbytes := try_read(partition.trimmer.window_bytes, now_ms):
                     pinned[partition.id.topic, None] += nbytes
             await pacer.step()
         return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]

@@ -189,9 +189,9 @@ class Republisher:
 
 
 def _may_replace(record: Record) -> bool:
-    """Tell whether a record is a replacement or transaction. Kafka batches have 0 or 2 receipts."""
+    """Tell whether a record is a replacement or transaction. Kafka batches have 0 or 2 stored results."""
     kinds = [part.kind for part in records.parts(record)]
-    return kinds.count(Kind.RECEIPT) == 1 or Kind.RECEIVED in kinds
+    return kinds.count(Kind.RESULT) == 1 or Kind.RECEIVED in kinds
 
 
 def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:

@@ -634,7 +634,9 @@ class Metadata:
         while True:
             try:
                 await self.submit(
-                    EnrollNode(self._node_id, bootstrap_record.address, bootstrap_record.birth)
+                    EnrollNode(
+                        self._node_id, bootstrap_record.address, bootstrap_record.directory_id
+                    )
                 )
             except Conflict as error:
                 raise RemovedFromCluster(str(error)) from None

@@ -20,6 +20,7 @@ from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
+from chronosdb.node.partition.maintenance import maintenance
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
@@ -31,7 +32,6 @@ from chronosdb.node.partition.stored.records import RosterChange
 from chronosdb.node.partition.stored.relay_records import Entry, Numbered, Serial
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
-from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import links, proposals
@@ -44,7 +44,7 @@ from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deadlines import check_wait
-from chronosdb.node.partition.writing.effects import RECEIPT_BYTES
+from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.guarded import GuardedProposal
 from chronosdb.node.partition.writing.limits import Limits
@@ -65,7 +65,7 @@ from chronosdb.node.partition.writing.transactions import (
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, Run
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
@@ -197,7 +197,7 @@ class Partition:
         )
         self.withdrawals = Withdrawals(env.clock, state, self._committer, self._dispatcher)
         save = self._committer.save_views
-        self._indexer = upkeep(
+        self._indexer = maintenance(
             env, state, reads, options, loop, lock=log_lock, save=save, name=name
         )
         self.trimmer = LogTrimmer(
@@ -376,7 +376,7 @@ class Partition:
         batch: EventBatch | SingleEvent,
         outcome: PublishOutcome,
         acks: int | None = None,
-        token: bytes = b"",
+        request_id: bytes = b"",
         reuse: Reuse = REPLACE,
         *,
         elsewhere: Sequence[Entry] = (),
@@ -384,7 +384,7 @@ class Partition:
     ) -> None:
         """Store a batch, and call `outcome` once it is as durable as `acks` requires.
 
-        With a `token`, which identifies the request, the events `reuse` the ids of earlier ones.
+        With a `request_id`, which identifies the request, the events `reuse` the ids of earlier ones.
         The same record then queues the cancels `elsewhere`, for other partitions.
 
         Raises:
@@ -393,12 +393,13 @@ class Partition:
             NotLeader: this node no longer leads the partition.
         """
         nbytes = len(batch.blob)
-        if token:  # It also logs its token, the offsets that it cancels, and receipts of events.
+        if request_id:
+            # The record also holds the request id, the cancelled offsets and results for each event.
             check_wait(reuse.max_wait_ms, self.id.topic, self.dedup_window_ms)
-            receipts = int(reuse != REPLACE or self._state.receipts.has_deadlines)
+            results = int(reuse != REPLACE or self._state.results.has_deadlines)
             if reuse.terms.until_started:
-                receipts += 3
-            nbytes += 128 + (8 + RECEIPT_BYTES * receipts) * batch.count
+                results += 3
+            nbytes += 128 + (8 + RESULT_BYTES * results) * batch.count
         for entry in elsewhere:
             nbytes += 512 + len(entry.verbs) + len(entry.batch)
         if nbytes > self._max_batch_bytes:
@@ -409,9 +410,15 @@ class Partition:
             wanted = self._acks if acks is None else Acks(acks)
             self._committer.submit(
                 ReplaceProposal(
-                    batch, on_outcome, wanted, token, reuse=reuse, elsewhere=elsewhere, fired=fired
+                    batch,
+                    on_outcome,
+                    wanted,
+                    request_id,
+                    reuse=reuse,
+                    elsewhere=elsewhere,
+                    fired=fired,
                 )
-                if token
+                if request_id
                 else PublishProposal(batch, on_outcome, wanted)
             )
         except (Overloaded, NotLeader) as error:
@@ -423,15 +430,15 @@ class Partition:
         batch: EventBatch,
         outcome: PublishOutcome,
         acks: int | None,
-        token: bytes,
+        request_id: bytes,
         headers: Mapping[str, object] | None,
     ) -> None:
         """Store one event, in place of a pending one that has `headers`; see `publish`."""
-        if (nbytes := len(batch.blob) + 128 + 3 * RECEIPT_BYTES) > self._max_batch_bytes:
+        if (nbytes := len(batch.blob) + 128 + 3 * RESULT_BYTES) > self._max_batch_bytes:
             raise self._too_large(nbytes)
         wanted = self._acks if acks is None else Acks(acks)
         counted = partial(self._published, outcome)
-        self._committer.submit(GuardedProposal(batch, counted, wanted, token, headers))
+        self._committer.submit(GuardedProposal(batch, counted, wanted, request_id, headers))
 
     def produce(
         self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome
@@ -440,7 +447,8 @@ class Partition:
 
         This waits for at least a quorum, because only a commit makes positions final.
         """
-        if (nbytes := len(effects.batch.blob) + 128) > self._max_batch_bytes:  # With its receipts.
+        nbytes = len(effects.batch.blob) + 128  # With its stored results.
+        if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
         acks = max(self._acks, Acks.QUORUM)
@@ -579,7 +587,7 @@ class Partition:
         Raises:
             Overloaded: the partition stopped meanwhile.
         """
-        return await patiently(function, *args, resumed=self._check_serving)
+        return await read_retrying(function, *args, resumed=self._check_serving)
 
     def _check_serving(self) -> None:
         if self._stopping:
@@ -599,7 +607,7 @@ class Partition:
 
     async def may_have_replaced(self, ids: Sequence[bytes]) -> bool:
         """Tell whether one of the ids may have belonged to an earlier event, too."""
-        if not ids or not self._state.receipts.is_used:  # Every replacement leaves a receipt.
+        if not ids or not self._state.results.is_used:  # Every replacement leaves a stored result.
             return False
         return await self.read(self._state.dedup.find, ids) is not None
 
@@ -607,13 +615,16 @@ class Partition:
         """Find where an event fired. Return None if that record is deleted."""
         return await self.events.firing(offset, self.end_position)
 
-    def receipt(self, token: bytes) -> int | None:
-        """Return what the request with this token left for its repetition. Call through `read`."""
-        return self._state.receipts.get(token)
+    def stored_result(self, result_id: bytes) -> int | None:
+        """Return the stored result of a request, or None if there is none. Call through `read`.
 
-    def receipts(self, tokens: Sequence[bytes]) -> dict[bytes, int]:
-        """Return the results of those tokens that have a receipt. Call through `read`."""
-        return self._state.receipts.get_many(tokens)
+        A retry gets that result instead of running again.
+        """
+        return self._state.results.get(result_id)
+
+    def stored_results(self, result_ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the stored results that exist for these ids. Call through `read`."""
+        return self._state.results.get_many(result_ids)
 
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""

@@ -107,9 +107,9 @@ async def cancel(
     cancel_id: str | None,
 ) -> Cancelled:
     """Cancel one `page` of events."""
-    has_receipts = partition.feature_level >= FeatureLevel.V4
-    has_id = has_receipts and cancel_id is not None
-    is_repeat = has_receipts and after is None and await _repeats_key(partition, wanted)
+    stores_results = partition.feature_level >= FeatureLevel.V4
+    has_id = stores_results and cancel_id is not None
+    is_repeat = stores_results and after is None and await _repeats_key(partition, wanted)
     found = await page(partition, wanted, after, limit)
     if dry_run or not (found.rows.size or is_repeat):
         return Cancelled(found.rows.size, found.next, has_id)

@@ -32,7 +32,7 @@ from chronosdb.wire.unreadable import UNREADABLE
 T = TypeVar("T")
 
 #: Identifies one group change, from lock to unlock. Starts with a node name.
-Token: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
+LockId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=300)]
 Partitions: TypeAlias = Annotated[list[PartitionId], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)]
 GroupStart: TypeAlias = Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
@@ -80,7 +80,7 @@ class LockGroup(Message, frozen=True, array_like=True, tag=203):
 
     topic: Name
     group: Name
-    token: Token
+    lock_id: LockId
     for_ms: Limit
     force: bool
 
@@ -100,7 +100,7 @@ class UnlockGroup(Message, frozen=True, array_like=True, tag=205):
 
     topic: Name
     group: Name
-    token: Token
+    lock_id: LockId
 
 
 class ResetCursors(Message, frozen=True, array_like=True, tag=206):
@@ -111,7 +111,7 @@ class ResetCursors(Message, frozen=True, array_like=True, tag=206):
 
     topic: Name
     group: Name
-    token: Token
+    lock_id: LockId
     partitions: Partitions
     to: GroupStart
     dry_run: bool
@@ -125,7 +125,7 @@ class EndGroup(Message, frozen=True, array_like=True, tag=207):
 
     topic: Name
     group: Name
-    token: Token
+    lock_id: LockId
     partitions: Partitions
 
 

@@ -54,7 +54,7 @@ class Refusal(StrEnum):
     UNKNOWN = "unknown"
     REMOVED = "removed"
     #: The node name is registered with a different directory id.
-    BIRTH = "birth"
+    DIRECTORY = "birth"
 
 
 class Refused(Exception):
@@ -81,7 +81,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     cluster_id: _Id
     sender: _Name
     receiver: _Name
-    birth: _Id
+    directory_id: _Id
     nonce: _Nonce
     #: The highest feature level that the sender supports. The first release omits it.
     level: _Level = 0
@@ -92,7 +92,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
     """The second handshake frame: the accepting node's nonce and data directory id."""
 
-    birth: _Id
+    directory_id: _Id
     nonce: _Nonce
     #: The highest feature level that the sender supports. The first release omits it.
     level: _Level = 0
@@ -126,7 +126,7 @@ class LocalNode:
     cluster_id: str
     node_id: str
     #: The data directory id.
-    birth: str
+    directory_id: str
     secret: bytes
     #: The highest feature level that this node supports.
     level: int = LATEST_LEVEL
@@ -143,7 +143,7 @@ class Keys:
 class PeerValidator(Protocol):
     """Decides whether an authenticated node may connect."""
 
-    def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
+    def check_peer(self, node: str, directory_id: str, level: int) -> tuple[Refusal, str] | None:
         """Return the reason to refuse a peer's connection, or None to accept it.
 
         Also records `level`, the version of cluster features that the peer supports.
@@ -165,7 +165,14 @@ class OutboundHandshake:
         self._receiver = receiver
         self._validator = validator
         hello = Hello(
-            PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce, me.level, expected
+            PROTOCOL,
+            me.cluster_id,
+            me.node_id,
+            receiver,
+            me.directory_id,
+            nonce,
+            me.level,
+            expected,
         )
         #: The first frame to send.
         self.hello = msgspec.msgpack.encode(hello)
@@ -183,7 +190,7 @@ class OutboundHandshake:
         answer = _decoded(frame, _CHALLENGE)
         if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
-        self._directory_id = answer.birth
+        self._directory_id = answer.directory_id
         self._level = answer.level
         self._transcript = _transcript(self.hello, frame)
         return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
@@ -237,15 +244,17 @@ class InboundHandshake:
             BadFrame: the frame is malformed.
         """
         hello = _decoded(frame, _HELLO)
-        if hello.expected not in {"", self._me.birth}:
+        if hello.expected not in {"", self._me.directory_id}:
             self._claimant = hello.cluster_id
         found = self._hello_problem(hello)
         if found is not None:
             raise _rejection(*found)
         self.peer = hello.sender
-        self._directory_id = hello.birth
+        self._directory_id = hello.directory_id
         self._level = hello.level
-        answer = msgspec.msgpack.encode(Challenge(self._me.birth, self._nonce, self._me.level))
+        answer = msgspec.msgpack.encode(
+            Challenge(self._me.directory_id, self._nonce, self._me.level)
+        )
         self._transcript = _transcript(frame, answer)
         return answer
 

@@ -22,7 +22,7 @@ class PeerInfo(msgspec.Struct, frozen=True):
     #: The peer listener's "host:port"; empty if unknown.
     address: str
     #: The data directory id; empty if unknown.
-    birth: str = ""
+    directory_id: str = msgspec.field(default="", name="birth")
     removed: bool = False
 
 
@@ -38,21 +38,21 @@ class PeerList(PeerValidator):
 
     def directory_id(self, node: str) -> str:
         """Return the id of the data directory that a peer has enrolled with, or "" if unknown."""
-        return self.members[node].birth if node in self.members else ""
+        return self.members[node].directory_id if node in self.members else ""
 
     def is_outdated(self, node: str) -> bool:
         """Return whether a peer last ran a version that is too old for the cluster."""
         return self.levels.get(node, self.required_level) < self.required_level
 
     @override
-    def check_peer(self, node: str, birth: str, level: int) -> tuple[Refusal, str] | None:
+    def check_peer(self, node: str, directory_id: str, level: int) -> tuple[Refusal, str] | None:
         peer = self.members.get(node)
         if peer is None:
             return Refusal.UNKNOWN, f"node {node} is not admitted to this cluster"
         if peer.removed:
             return Refusal.REMOVED, f"node {node} was removed from this cluster permanently"
-        if peer.birth not in {"", birth}:
-            return Refusal.BIRTH, (
+        if peer.directory_id not in {"", directory_id}:
+            return Refusal.DIRECTORY, (
                 f"node {node} has another data directory; one that lost its disk must come back"
                 " under another name"
             )
@@ -72,7 +72,7 @@ def peers_of(known: Mapping[str, PeerInfo], nodes: Mapping[str, NodeInfo]) -> di
         before = members.get(name, PeerInfo(""))
         members[name] = PeerInfo(
             node.peer_address or before.address,
-            node.birth or before.birth,
+            node.directory_id or before.directory_id,
             removed=node.has_left,
         )
     return members

@@ -166,7 +166,7 @@ class Peers:
 
     def _refused(self, peer: str, refused: Refused) -> None:
         """Stop this node if an authenticated peer rejects it for good; ignore other refusals."""
-        if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.BIRTH}:
+        if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.DIRECTORY}:
             self._removal_error = RemovedFromCluster(f"refused by peer {peer}: {refused}")
             self._down(peer)
 

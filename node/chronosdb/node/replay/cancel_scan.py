@@ -49,10 +49,10 @@ class CancelScan(Scan):
         span: Span,
         *,
         follows: bool,
-        token: bytes | None = None,
+        result_id: bytes | None = None,
     ) -> None:
-        #: The token of that bulk cancel's receipts.
-        self._token = token
+        #: The id under which that bulk cancel stored its results.
+        self._result_id = result_id
         self._history = history
         #: The time and the mark up to which the log was scanned.
         self.at_ms = max(place.at, span.start_ms)
@@ -131,7 +131,7 @@ class CancelScan(Scan):
         return is_done
 
     def _is_selected(self, record: Record) -> bool:
-        if self._token is None:
+        if self._result_id is None:
             return True
-        receipts = (part for part in records.parts(record) if part.kind == Kind.RECEIPT)
-        return any(records.read_receipt(part).token == self._token for part in receipts)
+        results = (part for part in records.parts(record) if part.kind == Kind.RESULT)
+        return any(records.read_result(part).result_id == self._result_id for part in results)

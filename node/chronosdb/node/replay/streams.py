@@ -20,7 +20,7 @@ from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, latest_dues, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.budget import Budget, Share
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
@@ -185,7 +185,7 @@ class _Stream(ABC):
                     await reader.read(frugal=self._output.is_tight)
                     self._share.resize(_ROW_BYTES * len(rows.offsets) + reader.nbytes)
             else:
-                frame = await patiently(self._encode, history, rows, page)
+                frame = await read_retrying(self._encode, history, rows, page)
                 self.credit -= len(frame.batch)
                 self._send(frame)
                 await trio.lowlevel.checkpoint()

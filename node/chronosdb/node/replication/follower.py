@@ -16,10 +16,10 @@ import trio
 
 from chronosdb.node.integrity.quarantine import save_tail
 from chronosdb.node.integrity.watermarks import LogWatermarks
+from chronosdb.node.partition.maintenance import maintenance
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
-from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.partition.writing.log_writer import LogWriter
 from chronosdb.node.replication.applier import Applier
@@ -84,7 +84,7 @@ class Follower:
             timings=plan.counters.disk.checkpoint_s,
             name=name,
         )
-        self._indexer = upkeep(
+        self._indexer = maintenance(
             self._env,
             opened.state,
             plan.reads,

@@ -141,7 +141,7 @@ class Agenda:
 
 
 @final
-class Lane:
+class WakeQueue:
     """A queue of callbacks that wake tasks, of which only `width` run in each turn.
 
     Trio runs all ready tasks before it does anything else, so waking thousands at once would delay

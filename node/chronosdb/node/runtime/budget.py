@@ -42,7 +42,7 @@ _WAKES: Final = 16
 
 
 @dataclass(slots=True)
-class _Lane:
+class _Line:
     """The responses of one priority that are being built, or that wait for memory."""
 
     limit: int
@@ -73,8 +73,8 @@ class Budget:
         #: Ordered sets: the shares that hold memory, and the callbacks that wait for room.
         self.shares: dict[Share, None] = {}
         self._callbacks: dict[Callable[[], None], None] = {}
-        self._urgent = _Lane(limit)
-        self._pages = _Lane(limit - limit // 4)
+        self._urgent = _Line(limit)
+        self._pages = _Line(limit - limit // 4)
         self._changed = Signal()
         self._log_at_s = -math.inf
 
@@ -96,20 +96,20 @@ class Budget:
         must charge the real size to a `Share` before, or soon after, the context ends. An `urgent`
         response may use the whole budget, and any other three quarters of it.
         """
-        lane = self._urgent if urgent else self._pages
+        line = self._urgent if urgent else self._pages
         ticket = trio.Event()
-        if not lane.waiting and lane.has_room(self.used):
-            lane.building[ticket] = trio.current_time()
+        if not line.waiting and line.has_room(self.used):
+            line.building[ticket] = trio.current_time()
         else:
-            lane.waiting[ticket] = None
+            line.waiting[ticket] = None
             self._changed.set()
             try:
                 await ticket.wait()
             except BaseException:
-                lane.waiting.pop(ticket, None)
-                lane.building.pop(ticket, None)
+                line.waiting.pop(ticket, None)
+                line.building.pop(ticket, None)
                 raise
-        return self._building(lane, ticket)
+        return self._building(line, ticket)
 
     def freed(self) -> None:
         """Let waiting work use memory that was given back."""
@@ -133,11 +133,11 @@ class Budget:
                     await self._changed.wait()
 
     @contextmanager
-    def _building(self, lane: _Lane, ticket: trio.Event) -> Iterator[None]:
+    def _building(self, line: _Line, ticket: trio.Event) -> Iterator[None]:
         try:
             yield
         finally:
-            lane.building.pop(ticket, None)
+            line.building.pop(ticket, None)
             self.freed()
 
     def _admit(self) -> bool:
@@ -151,12 +151,12 @@ class Budget:
                 del self._callbacks[wake]
                 wake()
             self._changed.set()
-        for lane in (self._urgent, self._pages):
-            lane.building = {t: s for t, s in lane.building.items() if now_s - s < _BUILD_S}
-            while lane.waiting and lane.has_room(self.used):
-                ticket = next(iter(lane.waiting))
-                del lane.waiting[ticket]
-                lane.building[ticket] = now_s
+        for line in (self._urgent, self._pages):
+            line.building = {t: s for t, s in line.building.items() if now_s - s < _BUILD_S}
+            while line.waiting and line.has_room(self.used):
+                ticket = next(iter(line.waiting))
+                del line.waiting[ticket]
+                line.building[ticket] = now_s
                 ticket.set()
         waiting = self._callbacks or self._urgent.waiting or self._pages.waiting
         return bool(waiting) or self.used > self.limit

@@ -32,8 +32,8 @@ _ASYNC: Final = -1
 class DiskWatch:
     """The writes under way on a node's disk, and its last few fsyncs. Safe in any thread."""
 
-    def __init__(self, read_briefly: Callable[[Callable[[], None]], None] = operator.call) -> None:
-        self._read_briefly = read_briefly
+    def __init__(self, read_on_loop: Callable[[Callable[[], None]], None] = operator.call) -> None:
+        self._read_on_loop = read_on_loop
         #: The monotonic clock. The node sets it once its event loop runs.
         self.now_s: Callable[[], float] = float
         self._numbers = count()
@@ -58,7 +58,7 @@ class DiskWatch:
         Raises:
             ReadNeeded: the read did not finish at once.
         """
-        self._read_briefly(partial(self.write, call))
+        self._read_on_loop(partial(self.write, call))
 
     def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
         """Like `write`, for an fsync. Its duration is kept as a sample of the device's speed."""

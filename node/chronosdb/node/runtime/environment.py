@@ -72,7 +72,7 @@ class Threads(Protocol):
         """
         ...
 
-    def read_briefly(self, read: Callable[[], None]) -> None:
+    def read_on_loop(self, read: Callable[[], None]) -> None:
         """Run `read` for code on the event loop, which blocks for it only briefly.
 
         Raises:
@@ -209,7 +209,7 @@ class Environment:
 
     def watched(self) -> Environment:
         """Return this environment with a new `disk_watch`, which sees every write to the disk."""
-        watch = DiskWatch(self.threads.read_briefly)
+        watch = DiskWatch(self.threads.read_on_loop)
 
         def open_views(path: str, write_buffer_bytes: int) -> KeyValue:
             return WatchedViews(self.open_views(path, write_buffer_bytes), watch)

@@ -81,12 +81,12 @@ def once(key: Hashable, function: Callable[[], T]) -> T:
     return result
 
 
-def briefly(function: Callable[[*Ts], T], *args: *Ts) -> T:
+def try_read(function: Callable[[*Ts], T], *args: *Ts) -> T:
     """Make a single attempt, for a caller that can do without the result. May raise ReadNeeded."""
     return KeptReads().attempt(function, *args)
 
 
-async def patiently(
+async def read_retrying(
     function: Callable[[*Ts], T], *args: *Ts, resumed: Callable[[], object] = object
 ) -> T:
     """Call `function` in repeated attempts, awaiting each slow read, and return its result.

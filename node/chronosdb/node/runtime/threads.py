@@ -140,7 +140,7 @@ class WorkerThreads:
             return False
         return True
 
-    def read_briefly(self, read: Callable[[], None]) -> None:
+    def read_on_loop(self, read: Callable[[], None]) -> None:
         """Run `read` in a thread, and block the event loop for it briefly.
 
         Raises:

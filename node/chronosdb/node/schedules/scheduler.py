@@ -29,7 +29,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.schedules.agenda import STEP, ScheduleHeap
 from chronosdb.node.schedules.leadership import SchedulerLeadership
@@ -190,7 +190,7 @@ class Scheduler:
                 if job.plan.partition_of(i, topic.partitions) == partition.id.partition
             ]
             dedup = partition.history().state.dedup
-            offsets = await patiently(dedup.find, here) or [None] * len(here)
+            offsets = await read_retrying(dedup.find, here) or [None] * len(here)
             for message_id, offset in zip(here, offsets, strict=True):
                 if offset is not None:
                     self._sender.remember(message_id)

@@ -144,7 +144,7 @@ class SetMachine:
 
 @dataclass(frozen=True, slots=True)
 class EnrollNode:
-    """Record a node's peer address and the permanent id of its data directory (`birth`).
+    """Record a node's peer address and the permanent id of its data directory.
 
     Fails with `conflict` if the node is already known with another directory id. Such a node has
     lost its original disk, and with it the record of its Raft votes.
@@ -152,7 +152,7 @@ class EnrollNode:
 
     node: str
     peer_address: str
-    birth: str
+    directory_id: str
 
 
 @dataclass(frozen=True, slots=True)

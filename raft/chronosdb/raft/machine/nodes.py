@@ -117,17 +117,17 @@ class Nodes:
         return self._put(replace(known, machine=c.machine))
 
     def _enroll(self, c: EnrollNode, known: NodeInfo | None) -> Result:
-        problem = address_problem(c.peer_address) or _directory_id_problem(c.birth)
+        problem = address_problem(c.peer_address) or _directory_id_problem(c.directory_id)
         if problem:
             return Result(Status.INVALID, problem)
         before = known or NodeInfo(c.node, "", 0, state=NodeState.FENCED)
-        if before.birth not in {"", c.birth}:
+        if before.directory_id not in {"", c.directory_id}:
             detail = (
                 f"node {quoted(c.node)} has another data directory; one that lost its disk must"
                 " come back under another name"
             )
             return Result(Status.CONFLICT, detail)
-        return self._put(replace(before, peer_address=c.peer_address, birth=c.birth))
+        return self._put(replace(before, peer_address=c.peer_address, directory_id=c.directory_id))
 
     def _set_state(self, c: SetNodeState, known: NodeInfo | None) -> Result:
         if c.state not in _SETTABLE:
@@ -172,25 +172,41 @@ class Nodes:
         """Load the nodes from a snapshot. Snapshot format 2 has only three fields per node."""
         nodes = cls()
         for name, address, incarnation, *rest in plain:
-            peer_address, rack, birth, state, *optional = rest or ("", "", "", NodeState.ALIVE)
+            peer_address, rack, directory_id, state, *optional = rest or (
+                "",
+                "",
+                "",
+                NodeState.ALIVE,
+            )
             machine = optional[0] if optional else ""
             nodes._nodes[name] = NodeInfo(
-                name, address, incarnation, peer_address, rack, birth, NodeState(state), machine
+                name,
+                address,
+                incarnation,
+                peer_address,
+                rack,
+                directory_id,
+                NodeState(state),
+                machine,
             )
         return nodes
 
 
 def _row(n: NodeInfo) -> list[Any]:
-    row = [n.node, n.address, n.incarnation, n.peer_address, n.rack, n.birth, n.state.value]
+    row = [n.node, n.address, n.incarnation, n.peer_address, n.rack, n.directory_id, n.state.value]
     # An empty machine is omitted, so that an upgrade can be rolled back until it is finalized.
     return [*row, n.machine] if n.machine else row
 
 
-def _directory_id_problem(birth: str) -> str | None:
-    if 1 <= len(birth) <= limits.DIRECTORY_ID_CHARS_MAX and birth.isascii() and birth.isalnum():
+def _directory_id_problem(directory_id: str) -> str | None:
+    if (
+        1 <= len(directory_id) <= limits.DIRECTORY_ID_CHARS_MAX
+        and directory_id.isascii()
+        and directory_id.isalnum()
+    ):
         return None
     return (
-        f"directory id {quoted(birth)} must have 1 to {limits.DIRECTORY_ID_CHARS_MAX} letters and "
+        f"directory id {quoted(directory_id)} must have 1 to {limits.DIRECTORY_ID_CHARS_MAX} letters and "
         "digits"
     )
 

@@ -129,7 +129,7 @@ class NodeInfo:
     #: The failure domain; empty if the node shares none.
     rack: str = ""
     #: The data directory id. Invariant: never changes once set.
-    birth: str = ""
+    directory_id: str = ""
     #: Invariant: LEFT is permanent.
     state: NodeState = NodeState.ALIVE
     #: The machine that the node shares with other nodes; empty if the node is a machine by itself.

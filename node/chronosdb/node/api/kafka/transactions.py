@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 _FLUSH_S: Final = 2.0
 _TIMEOUT_CHECK_S: Final = 1.0
 _CONCURRENT: Final = 32
-#: Bytes of a record's headers and receipts, and of an entry's fields besides its names and batch.
+#: Bytes of a record's headers and stored results, and of an entry's fields besides its names and batch.
 _RECORD_OVERHEAD: Final = 256
 _ENTRY_OVERHEAD: Final = 64
 
@@ -274,7 +274,7 @@ async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:
     batch = None
     identity = Identity(request.producer_id, request.epoch)
     if (numbering := request.numbering) is not None:
-        # Sequence numbers are per partition, and receipts are per producer id.
+        # Sequence numbers are per partition, and stored results are per producer id.
         digest = blake2b(m.encode((request.producer_id, numbering.target)), digest_size=8).digest()
         stream = int.from_bytes(digest) >> 1
         sequenced = Sequenced(stream, request.epoch, numbering.sequence, numbering.may_start)

@@ -21,7 +21,7 @@ from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
-from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -237,7 +237,7 @@ class EventOperations(BaseSession):
         """
         leader = await self._partition(topic, partition, partitions)
         with suppress(ReadNeeded):
-            found = briefly(leader.find, message_id)
+            found = try_read(leader.find, message_id)
             if found is None:
                 done(events.NO_EVENT)
                 return None

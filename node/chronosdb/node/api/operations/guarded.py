@@ -16,7 +16,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.guarded import guard_failed
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, partition_for
@@ -80,7 +80,7 @@ class GuardedOperations(BaseSession):
             except NotFound:
                 continue
             try:
-                found = briefly(self._broker.partition(topic, index).find, message_id)
+                found = try_read(self._broker.partition(topic, index).find, message_id)
             except (NotLeader, Overloaded, ReadNeeded):
                 unchecked.append(m.Get(NO_REQUEST, topic, index, message_id))
                 continue

@@ -12,7 +12,7 @@ Place = tuple[int, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class Arrival:
     """The record of an event's first delivery to a consumer."""
 
     due_ms: int
@@ -40,7 +40,7 @@ class Ledger:
     expected: dict[str, Event] = field(default_factory=dict)
     #: The partition and offset of each acknowledged publish.
     published: dict[str, Place] = field(default_factory=dict)
-    first: dict[str, Receipt] = field(default_factory=dict)
+    first: dict[str, Arrival] = field(default_factory=dict)
     #: When the node confirmed the ack. Node and consumer share one machine's clock.
     acked: dict[str, int] = field(default_factory=dict)
     #: The events whose cancellation the node confirmed.
@@ -68,7 +68,7 @@ class Ledger:
     @property
     def early(self) -> int:
         """The number of events delivered before their due time."""
-        return sum(receipt.early for receipt in self.first.values())
+        return sum(arrival.early for arrival in self.first.values())
 
     @property
     def complete(self) -> bool:
@@ -93,7 +93,7 @@ class Ledger:
         elif message_id in self.first:
             self.again += 1
         else:
-            self.first[message_id] = Receipt(event.schedule_ts, event.lateness_ms, received_ms)
+            self.first[message_id] = Arrival(event.schedule_ts, event.lateness_ms, received_ms)
 
     def publish(self, result: PublishResult) -> None:
         """Record the result of a first or repeated publish."""
@@ -109,17 +109,17 @@ class Ledger:
         for message_id in message_ids:
             self.acked.setdefault(message_id, now_ms)
 
-    def outside_the_gap(self) -> list[Receipt]:
+    def outside_the_gap(self) -> list[Arrival]:
         """Return the first delivery of each event that the demo's node outage did not affect.
 
         The outage (the "gap") begins when the demo kills the node.
         """
-        return [receipt for receipt in self.first.values() if not self._in_gap(receipt)]
+        return [arrival for arrival in self.first.values() if not self._in_gap(arrival)]
 
-    def _in_gap(self, receipt: Receipt) -> bool:
+    def _in_gap(self, arrival: Arrival) -> bool:
         if self.killed_ms is None or self.back_ms is None:
             return False
-        return receipt.received_ms >= self.killed_ms and receipt.due_ms <= self.back_ms
+        return arrival.received_ms >= self.killed_ms and arrival.due_ms <= self.back_ms
 
 
 def same(expected: Event, payload: bytes, due_ms: int) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from chronosdb.node.commands.demo.audit import Evidence
-from chronosdb.node.commands.demo.ledger import Ledger, Receipt, percentile, same
+from chronosdb.node.commands.demo.ledger import Arrival, Ledger, percentile, same
 
 _UNDISTURBED: Final = "while the node was up"
 _ALL: Final = "all events"
@@ -150,7 +150,7 @@ def _change_guarantees(ledger: Ledger) -> Iterator[Guarantee]:
         figure = f"{fired:,} of {len(ledger.cancelled):,} delivered"
         yield Guarantee("cancelled events never fire", fired == 0, figure)
     if ledger.moved:
-        due_ms = {message_id: receipt.due_ms for message_id, receipt in ledger.first.items()}
+        due_ms = {message_id: arrival.due_ms for message_id, arrival in ledger.first.items()}
         kept = len(ledger.moved.items() & due_ms.items())
         figure = f"{kept:,} of {len(ledger.moved):,}"
         yield Guarantee("moved events fire at the new time", kept == len(ledger.moved), figure)
@@ -165,10 +165,10 @@ def _lateness(ledger: Ledger) -> Iterator[Lateness]:
     yield from _rows(_ALL, list(ledger.first.values()))
 
 
-def _rows(what: str, receipts: Sequence[Receipt]) -> Iterator[Lateness]:
-    if receipts:
-        yield _row(f"{what}: sent", [receipt.sent_late_ms for receipt in receipts])
-        yield _row(f"{what}: received", [receipt.late_ms for receipt in receipts])
+def _rows(what: str, arrivals: Sequence[Arrival]) -> Iterator[Lateness]:
+    if arrivals:
+        yield _row(f"{what}: sent", [arrival.sent_late_ms for arrival in arrivals])
+        yield _row(f"{what}: received", [arrival.late_ms for arrival in arrivals])
 
 
 def _row(what: str, late_ms: Sequence[int]) -> Lateness:

@@ -240,7 +240,7 @@ class LiveScreen(Screen):
             (f"{ledger.early}", "bold red" if ledger.early else "bold"),
             " early",
         )
-        if undisturbed := [receipt.late_ms for receipt in ledger.outside_the_gap()]:
+        if undisturbed := [arrival.late_ms for arrival in ledger.outside_the_gap()]:
             p50 = percentile(undisturbed, 50)
             p99 = percentile(undisturbed, 99)
             text.append(f"\nlate p50 {p50} p99 {p99} ms")

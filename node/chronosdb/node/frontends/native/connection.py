@@ -22,7 +22,7 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.frontends.native.requests import Requests
-from chronosdb.node.runtime.agenda import Agenda, Lane
+from chronosdb.node.runtime.agenda import Agenda, WakeQueue
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session, State
@@ -73,10 +73,10 @@ class Turns:
     def __init__(self, agenda: Agenda) -> None:
         self.soon = agenda.soon
         #: Requests that need a task, such as joining a group. Publishes and acks need none.
-        self.requests = Lane(agenda, 16)
-        #: Connections that are closing. They have a separate lane, so that requests need not wait
+        self.requests = WakeQueue(agenda, 16)
+        #: Connections that are closing. They have a separate queue, so that requests need not wait
         #: while thousands of clients disconnect.
-        self.closings = Lane(agenda, 8)
+        self.closings = WakeQueue(agenda, 8)
 
 
 class Connection:
@@ -184,7 +184,7 @@ class Connection:
             self.close(_TIMED_OUT)
 
     def _defer(self, resume: Callable[[], None]) -> None:
-        """Queue the wakeup of the reading task, in the lane for requests or in that for closings."""
+        """Queue the wakeup of the reading task, in the queue for requests or in that for closings."""
         if self._next is None or self._protocol.state is State.CLOSED:
             # The client is leaving, so more deliveries would only use up their events' attempts.
             self._outbox.held = True

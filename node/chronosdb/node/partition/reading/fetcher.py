@@ -21,7 +21,7 @@ from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, S
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 
 T = TypeVar("T")
 
@@ -132,7 +132,7 @@ class Fetcher:
     async def firing(self, offset: int, end: int) -> Firing | None:
         """Find where an event fired, below position `end`. Return None if that record is deleted."""
         stored, row, _ = await self.one(offset)
-        moved_ms = await patiently(self._state.timers.due_of, offset)
+        moved_ms = await read_retrying(self._state.timers.due_of, offset)
         published_ms = stored.published_at(row)
         due_ms = stored.batch.due[row] if moved_ms is None else moved_ms
         times = self._state.times

@@ -136,9 +136,9 @@ def _describe_atomic(record: Record) -> dict[str, Any] | None:
     match record.kind:
         case Kind.ATOMIC:
             return {"kind": "atomic", "parts": [describe(part) for part in records.parts(record)]}
-        case Kind.RECEIPT:
-            receipt = records.read_receipt(record)
-            return {"kind": "receipt", "token": receipt.token.hex(), "result": receipt.result}
+        case Kind.RESULT:
+            stored = records.read_result(record)
+            return {"kind": "receipt", "token": stored.result_id.hex(), "result": stored.result}
         case Kind.ENQUEUE:
             entries = [_describe_entry(entry) for _, entry in relay_records.read_enqueue(record)]
             return {"kind": "enqueue", "entries": entries}

@@ -16,7 +16,7 @@ MOVE     8    i64 offsets, then i64 due times: rescheduled
 CARRY    9    events carried forward, see carry.py
 GROUPS   10   msgpack [[retries as in RETRY, cursor, since_ms], …]: a snapshot of all groups
 ATOMIC   13   other records that apply together, see `atomic`              offsets = events
-RECEIPT  14   msgpack [token, result]: a request was carried out
+RESULT   14   msgpack [result_id, result]: a request was carried out
 ENQUEUE  15   effects for other partitions, see relay_records.py
 RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
@@ -76,7 +76,7 @@ class Kind(IntEnum):
     CARRY = 9
     GROUPS = 10
     ATOMIC = 13
-    RECEIPT = 14
+    RESULT = 14
     ENQUEUE = 15
     RECEIVED = 16
     RELAYED = 17
@@ -233,10 +233,10 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True):
     node_id: str
 
 
-class Receipt(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a RECEIPT record, which lets a repeated request get its original result."""
+class StoredResult(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a RESULT record, which lets a repeated request get its original result."""
 
-    token: bytes
+    result_id: bytes
     #: The first offset of a replacement, or the commit time of a transaction.
     result: int
 
@@ -250,7 +250,7 @@ _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
 _decode_roster = msgspec.msgpack.Decoder(RosterChange).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 _decode_erasure = msgspec.msgpack.Decoder(Erasure).decode
-_decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
+_decode_result = msgspec.msgpack.Decoder(StoredResult).decode
 #: Precedes each part of an ATOMIC record: its kind and the length of its body.
 _PART: Final = struct.Struct("<HI")
 
@@ -335,9 +335,9 @@ def log_start(position: int, ts_ms: int, epoch: int) -> Draft:
     return Draft(kind=Kind.START, ts_ms=ts_ms, body=(position.to_bytes(8, "little"),), epoch=epoch)
 
 
-def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
-    """Build a RECEIPT record."""
-    return _draft(Kind.RECEIPT, Receipt(token, result), ts_ms, epoch)
+def result(result_id: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
+    """Build a RESULT record."""
+    return _draft(Kind.RESULT, StoredResult(result_id, result), ts_ms, epoch)
 
 
 def erase(erasure: Erasure, ts_ms: int, epoch: int) -> Draft:
@@ -408,9 +408,9 @@ def read_batch(record: Record) -> EventBatch:
     return EventBatch(parts(record)[0].body)
 
 
-def read_receipt(record: Record) -> Receipt:
-    """Decode a RECEIPT record."""
-    return _decode_receipt(record.body)
+def read_result(record: Record) -> StoredResult:
+    """Decode a RESULT record."""
+    return _decode_result(record.body)
 
 
 def read_log_start(record: Record) -> int:

@@ -48,7 +48,7 @@ from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import PendingSet
 from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
@@ -206,7 +206,7 @@ class LogTrimmer:
                         await self._write(seal)
                 has_deleted = self._state.deleted_below > self._state.trimmed_position
                 is_limited = (self.limits or has_deleted) and not self._stopping
-                deletable = await patiently(self._deletable, now_ms) if is_limited else ()
+                deletable = await read_retrying(self._deletable, now_ms) if is_limited else ()
                 if self.limits.compacts:
                     log_ms = now_ms + self._state.times.offset_ms
                     if compaction.is_due(self._state.kept, deletable, self.limits, log_ms):
@@ -317,7 +317,7 @@ class LogTrimmer:
         stop_lsn = self._state.applied_lsn
         if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
             return False
-        if not is_large and await patiently(
+        if not is_large and await read_retrying(
             lambda: bool(self._expired(now_ms, last.end.position)) and not self._deletable(now_ms)
         ):
             return False  # Small segments would pile up behind the one that a group pins.
@@ -371,7 +371,7 @@ class LogTrimmer:
     async def _trim(self, deletable: Sequence[SegmentInfo], now_ms: int) -> None:
         cut = deletable[-1].end
         if self._upgraded:
-            await patiently(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
+            await read_retrying(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
         if self._upgraded:
             cancelled.discard_all(self._state.dedup.endings.below(cut.offset))

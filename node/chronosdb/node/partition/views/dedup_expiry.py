@@ -1,6 +1,6 @@
-"""Tracks the point in the log before which message ids and receipts have expired.
+"""Tracks the point in the log before which message ids and stored results have expired.
 
-The dedup index drops ids by offset. Receipts are keyed by token, so the checkpoint thread reads the
+The dedup index drops ids by offset. Results have no such order, so the checkpoint thread reads the
 expired ones from the log. Each checkpoint covers a limited stretch. This keeps checkpoints short,
 which matters because new ids pile up in memory while a checkpoint runs.
 """
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.views.receipts import Receipts
+from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.wal import Log
 
 #: Events passed per checkpoint beyond the number added since the last.
@@ -30,9 +30,9 @@ class Place(NamedTuple):
 class DedupExpiry:
     """Advances the expiry point of one partition at each checkpoint."""
 
-    def __init__(self, log: Log, receipts: Receipts) -> None:
+    def __init__(self, log: Log, results: StoredResults) -> None:
         self._log = log
-        self._receipts = receipts
+        self._results = results
         self.begin_at(Place(0, 0))
 
     def begin_at(self, place: Place) -> None:
@@ -44,13 +44,13 @@ class DedupExpiry:
         self._seen = self._log.next_offset
 
     def begin_checkpoint(self, window: Place) -> Iterator[bytes]:
-        """Advance `reached`, and return the tokens of the receipts passed, which are read lazily.
+        """Advance `reached`, and return the ids of the results that it passed. They are read lazily.
 
         `window` is the point in the log where the dedup window begins.
         """
         # A lengthened window can start before ids that have already expired.
         start, self.reached = self.reached, max(self.reached, self._within_reach(window))
-        return self._tokens(start.lsn, self.reached.lsn) if self._receipts.is_used else iter(())
+        return self._result_ids(start.lsn, self.reached.lsn) if self._results.is_used else iter(())
 
     def _within_reach(self, window: Place) -> Place:
         """Return the point in the log up to which this checkpoint deletes expired message ids.
@@ -65,11 +65,11 @@ class DedupExpiry:
         record = self._log.at_offset(last)
         return Place(record.next_lsn, record.offset + record.offsets)
 
-    def _tokens(self, start_lsn: int, stop_lsn: int) -> Iterator[bytes]:
+    def _result_ids(self, start_lsn: int, stop_lsn: int) -> Iterator[bytes]:
         first_lsn = self._log.start_lsn
         passed = self._log.scan(max(start_lsn, first_lsn), max(stop_lsn, first_lsn))
         for record in records.flatten(passed):
-            if record.kind == Kind.RECEIPT:
-                receipt = records.read_receipt(record)
-                if self._receipts.saved(receipt.token) == receipt.result:
-                    yield receipt.token
+            if record.kind == Kind.RESULT:
+                stored = records.read_result(record)
+                if self._results.saved(stored.result_id) == stored.result:
+                    yield stored.result_id

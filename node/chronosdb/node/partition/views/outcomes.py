@@ -58,7 +58,7 @@ def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
 
 
 class _Head(msgspec.Struct, frozen=True, array_like=True):
-    births: dict[str, tuple[int, int]]
+    created_at: dict[str, tuple[int, int]]
     withdrawn: bytes
 
 
@@ -79,7 +79,7 @@ class Outcomes(View):
         #: Lower positions may have been settled by a version that kept no rows.
         self.known_from = 0
         #: The LSN and first position of each group's GROUP record, unless retention deleted it.
-        self._births: dict[str, tuple[int, int]] = {}
+        self._created_at: dict[str, tuple[int, int]] = {}
         self._is_head_changed = False
         #: Rows by block: applied since the last checkpoint began, and being written by that one.
         self._fresh: dict[int, dict[bytes, bytes]] = {}
@@ -89,22 +89,22 @@ class Outcomes(View):
     def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             head = _decode_head(raw)
-            self._births = head.births
+            self._created_at = head.created_at
             self.withdrawn = RunSet(records.unpack_runs(head.withdrawn))
 
     def begin_at(self, position: int, lsn: int, groups: Iterable[str]) -> None:
         """Continue from a checkpoint of an earlier version, at `position` and `lsn`."""
         self.known_from = position
         self._is_head_changed = True
-        self._births = dict.fromkeys(groups, (lsn, 0))
+        self._created_at = dict.fromkeys(groups, (lsn, 0))
 
     def begin_group(self, body: records.Group, lsn: int) -> None:
         """Apply a GROUP record."""
         self._is_head_changed = True
         if body.start == records.ENDED:
-            self._births.pop(body.group, None)
+            self._created_at.pop(body.group, None)
         else:
-            self._births[body.group] = lsn, body.start
+            self._created_at[body.group] = lsn, body.start
 
     def withdraw(self, record: Record) -> None:
         """Apply a WITHDRAW record."""
@@ -137,7 +137,7 @@ class Outcomes(View):
 
     def start_of(self, group: str) -> int:
         """Return the position at which a group began, or 0 if that one is no longer stored."""
-        return self._births.get(group, (0, 0))[1]
+        return self._created_at.get(group, (0, 0))[1]
 
     def marks(self, start: int, stop: int, *, of_all: bool = False) -> list[Mark]:
         """Return the valid rows that overlap the positions `[start, stop)`, oldest first.
@@ -156,7 +156,7 @@ class Outcomes(View):
             if (
                 first < stop
                 and start <= last
-                and (of_all or lsn >= self._births.get(group, (0, 0))[0])
+                and (of_all or lsn >= self._created_at.get(group, (0, 0))[0])
             ):
                 found.append(Mark(group, first, last + 1, tag, lsn))
         return sorted(found, key=lambda mark: mark.lsn)
@@ -168,7 +168,7 @@ class Outcomes(View):
         self._writing, self._fresh = self._fresh, {}
         parts = list(self._writing.values())
         if self.withdrawn.remove(0, first) or self._is_head_changed:
-            head = _Head(self._births, self.withdrawn.edges().tobytes())
+            head = _Head(self._created_at, self.withdrawn.edges().tobytes())
             parts.append({_HEAD: msgspec.msgpack.encode(head)})
         self._is_head_changed = False
         trimmed, self._trimmed = self._trimmed, first

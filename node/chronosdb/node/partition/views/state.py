@@ -39,7 +39,7 @@ from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
-from chronosdb.node.partition.views.receipts import Receipts
+from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.disk_watch import DiskWatch
@@ -52,7 +52,7 @@ logger = logging.getLogger(__name__)
 _META_KEY: Final = b"meta"
 _EXPIRED_KEY: Final = b"forgotten"
 _OUTBOX: Final = b"outbox"
-_RECEIPTS: Final = b"receipt:"
+_RESULTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
@@ -129,7 +129,7 @@ class PartitionState:
         "outbox",
         "outcomes",
         "producers",
-        "receipts",
+        "results",
         "retention_ms",
         "rewritten_lsn",
         "saved_lsn",
@@ -168,7 +168,7 @@ class PartitionState:
         self.dedup = add(
             b"", lambda rows: DedupIndex(rows, lambda: timers.pending, reserve, is_stored)
         )
-        self.receipts = add(_RECEIPTS, Receipts)
+        self.results = add(_RESULTS, StoredResults)
         self.groups = add(b"group:", Groups)
         self.outbox = add(_OUTBOX, Outbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
@@ -181,7 +181,7 @@ class PartitionState:
         self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
         self.index = EventIndex(log)
-        self._dedup_expiry = DedupExpiry(log, self.receipts)
+        self._dedup_expiry = DedupExpiry(log, self.results)
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
         self.epochs = EpochHistory()
@@ -307,9 +307,9 @@ class PartitionState:
             case Kind.ERASE:
                 self.outbox.erase(self.erasures.apply(record))
                 self.index.on_change()
-            case Kind.RECEIPT:
-                receipt = records.read_receipt(record)
-                self.receipts.add(receipt.token, receipt.result)
+            case Kind.RESULT:
+                stored = records.read_result(record)
+                self.results.add(stored.result_id, stored.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED | Kind.PRODUCERS | Kind.HOLD:
                 self._apply_to_transactions(record)
             case Kind.WITHDRAW:
@@ -514,7 +514,7 @@ class PartitionState:
         cut = Cut(self.applied_lsn, first, reached.offset, window.lsn)
         changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
         changes.append((_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])))
-        forgotten = map(_RECEIPTS.__add__, forgotten)
+        forgotten = map(_RESULTS.__add__, forgotten)
         if self._swept_lsn < self._log.start_lsn:  # Only then can events have been deleted.
             self._swept_lsn = self._log.start_lsn
             unused = self.timers.unused_dues(self._log.start_offset, self.is_stored)
@@ -594,8 +594,8 @@ class Checkpoint:
     store: KeyValue
     #: Each view's changes, with the prefix of its keys.
     changes: Sequence[tuple[bytes, Changes]]
-    #: Keys to delete after the atomic write: unused due times, and the receipts before `reached`.
-    #: `reached` is saved only after them, so that a crash in between has those receipts found
+    #: Keys to delete after the atomic write: unused due times, and the stored results before `reached`.
+    #: `reached` is saved only after them, so that a crash in between has those stored results found
     #: again.
     forgotten: Iterator[bytes]
     reached: Place

@@ -14,7 +14,7 @@ import numpy as np
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.writing import cancel_receipts
+from chronosdb.node.partition.writing import cancel_results
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.runtime.loop_reads import ReadNeeded
@@ -78,8 +78,8 @@ class ChangeProposal:
         if event_state is not EventState.PENDING:
             self._change = "cancelled" if event_state is EventState.CANCELLED else "already_fired"
             is_repeat = self._change == "cancelled" and self._due_ms is None
-            if is_repeat and cancel_receipts.is_new_repeat(staging, offset):
-                return cancel_receipts.note_repeats(staging, [offset])[0]
+            if is_repeat and cancel_results.is_new_repeat(staging, offset):
+                return cancel_results.note_repeats(staging, [offset])[0]
             return None
         if self._due_ms is None:
             return self._cancel(staging, offset)
@@ -169,9 +169,9 @@ class CancelManyProposal:
         self._count = len(pending)
         parts = []
         if self._repeated_key is not None and not self._has_begun(staging):
-            parts.append(cancel_receipts.note_key(staging, self._repeated_key))
+            parts.append(cancel_results.note_key(staging, self._repeated_key))
         if pending and self._cancel_id is not None:
-            parts.append(cancel_receipts.note_bulk(staging, self._cancel_id))
+            parts.append(cancel_results.note_bulk(staging, self._cancel_id))
         if pending:
             staging.cancel(pending)
             parts.append(records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch))
@@ -187,7 +187,7 @@ class CancelManyProposal:
         """Tell whether this is a retry, which must not count as cancelling its own events again."""
         if self._cancel_id is None:
             return False
-        return staging.receipt(cancel_receipts.bulk_token(self._cancel_id)) is not None
+        return staging.stored_result(cancel_results.bulk_result_id(self._cancel_id)) is not None
 
     def _is_wanted(self, staging: Staging, offset: int) -> bool:
         if staging.event_state(offset) is not EventState.PENDING:

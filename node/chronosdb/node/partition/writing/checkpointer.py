@@ -20,7 +20,7 @@ from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import patiently
+from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord
 
@@ -152,7 +152,7 @@ class Checkpointer:
                 raise self._corruption
             began_s = trio.current_time()
             try:
-                prepared = await patiently(self._prepare)
+                prepared = await read_retrying(self._prepare)
                 self._changed_ms = None
                 self._has_warned = False
                 with trio.CancelScope(shield=True):

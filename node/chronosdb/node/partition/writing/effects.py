@@ -14,7 +14,7 @@ from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.writing import cancel_receipts, deadlines, links
+from chronosdb.node.partition.writing import cancel_results, deadlines, links
 from chronosdb.node.partition.writing.changes import check_reschedule
 from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.staging import Existing, Staging
@@ -29,8 +29,8 @@ from chronosdb.wire.routing import is_named_by
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
-#: The most bytes of the receipt that one event can have.
-RECEIPT_BYTES: Final = 40
+#: The most bytes of the stored result that one event can have.
+RESULT_BYTES: Final = 40
 _NO_TERMS: Final = Terms()
 
 
@@ -109,12 +109,12 @@ class EffectPlan:
 
     @property
     def nbytes(self) -> int:
-        """The size of the bodies that `stage` returns, without the receipts of repeated cancels."""
+        """The size of the bodies that `stage` returns, without the stored results of repeated cancels."""
         ends = self._batch.body_ends
         batch = self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
-        events += RECEIPT_BYTES * (len(self._deadlines) + len(self._links))
-        events += 2 * RECEIPT_BYTES * len(self._superseding)
+        events += RESULT_BYTES * (len(self._deadlines) + len(self._links))
+        events += 2 * RESULT_BYTES * len(self._superseding)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
     def check(self) -> None:
@@ -141,7 +141,7 @@ class EffectPlan:
                 parts.append(deadlines.note(staging, offset, deadline_ms))
             parts += links.note_all(staging, self._links)
             for name, offset in self._superseding.items():
-                parts.append(staging.add_receipt(links.superseded_token(*name), offset))
+                parts.append(staging.store_result(links.superseded_result_id(*name), offset))
         self._fired.overtaken = self._overtaken
         self._fired.superseding = self._superseding
         if self._moved:
@@ -152,7 +152,7 @@ class EffectPlan:
         if cancelled := sorted(self._cancelled):
             staging.cancel(cancelled)
             parts.append(records.cancel(np.array(cancelled, np.int64), now_ms, epoch))
-        return [*parts, *cancel_receipts.note_repeats(staging, sorted(self._cancelled_again))]
+        return [*parts, *cancel_results.note_repeats(staging, sorted(self._cancelled_again))]
 
     def _apply(self, i: int, offset: int | None) -> None:
         """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
@@ -227,7 +227,7 @@ class EffectPlan:
         if is_replaced or newest in self._cancelled:
             if newest >= self._first_offset:
                 return self._links.get(newest)
-            return links.earlier(self._staging.state, newest, self._staging.receipt)
+            return links.earlier(self._staging.state, newest, self._staging.stored_result)
         if newest >= self._first_offset:
             return newest if self._staging.feature_level() >= FeatureLevel.V5 else None
         return links.last_fired(self._staging, newest)
@@ -298,7 +298,7 @@ class EffectPlan:
     def _note_repeat(self, i: int, offset: int | None) -> None:
         if offset is None or not (self._is_repeat(i, offset) and self._may_change(i, offset)):
             return
-        if cancel_receipts.is_new_repeat(self._staging, offset):
+        if cancel_results.is_new_repeat(self._staging, offset):
             self._cancelled_again.add(offset)
 
     def _may_change(self, i: int, offset: int) -> bool:

@@ -30,10 +30,10 @@ class GuardedProposal(ReplaceProposal):
         batch: EventBatch,
         outcome: PublishOutcome,
         acks: Acks,
-        token: bytes,
+        request_id: bytes,
         headers: Mapping[str, object] | None,
     ) -> None:
-        super().__init__(batch, outcome, acks, token, reuse=REPLACE)
+        super().__init__(batch, outcome, acks, request_id, reuse=REPLACE)
         self._headers = headers
         #: The events that were read from disk, by offset.
         self._earlier: dict[int, tuple[EventBatch, int]] = {}
@@ -43,7 +43,7 @@ class GuardedProposal(ReplaceProposal):
         [offset] = staging.find(self._batch.ids()) or [None]
         if offset is None:
             return PublishProposal.decide(self, staging)
-        if staging.receipt(self._token) is None and staging.state.may_show(offset):
+        if staging.stored_result(self._request_id) is None and staging.state.may_show(offset):
             stored, row = self._stored(staging, offset)
             if self._batch.same_content(0, stored, row):
                 return PublishProposal.decide(self, staging)

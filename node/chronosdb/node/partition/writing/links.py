@@ -1,4 +1,4 @@
-"""The receipts that keep an id's fired events reachable after the id was used again.
+"""The stored results that keep an id's fired events reachable after the id was used again.
 
 The dedup index knows only an id's newest event. A *link* leads from an event to the last one that
 had fired under its id when it was stored. An event can be reached for as long as the index would
@@ -11,20 +11,20 @@ from collections.abc import Callable, Mapping
 from hashlib import blake2b
 
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.views.receipts import LINK_PREFIX
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.views.stored_results import LINK_PREFIX
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 
 
 def earlier(
-    state: PartitionState, offset: int, receipt: Callable[[bytes], int | None] | None = None
+    state: PartitionState, offset: int, stored: Callable[[bytes], int | None] | None = None
 ) -> int | None:
-    """Follow an event's link, if it has one. A proposal passes its staging's `receipt`."""
-    if not state.receipts.has_links:
+    """Follow an event's link, if it has one. A proposal passes its staging's `stored_result`."""
+    if not state.results.has_links:
         return None
-    result = (receipt or state.receipts.get)(_token(offset))
+    result = (stored or state.results.get)(_result_id(offset))
     return result - 1 if result and state.dedup.is_known(result - 1) else None
 
 
@@ -34,7 +34,7 @@ def last_fired(staging: Staging, newest: int) -> int | None:
         return None
     if staging.event_state(newest) is EventState.FIRED:
         return newest
-    return earlier(staging.state, newest, staging.receipt)
+    return earlier(staging.state, newest, staging.stored_result)
 
 
 def of_successors(staging: Staging, holders: Mapping[int, int | None]) -> dict[int, int]:
@@ -45,15 +45,15 @@ def of_successors(staging: Staging, holders: Mapping[int, int | None]) -> dict[i
 
 def note_all(staging: Staging, targets: Mapping[int, int | None]) -> list[Draft]:
     """Stage the links of some events, given by offset. A target of None removes a link."""
-    staging.state.receipts.has_links |= bool(targets)
+    staging.state.results.has_links |= bool(targets)
     return [
-        staging.add_receipt(_token(offset), 0 if target is None else target + 1)
+        staging.store_result(_result_id(offset), 0 if target is None else target + 1)
         for offset, target in targets.items()
     ]
 
 
-def superseded_token(message_id: bytes, key: bytes | None) -> bytes:
-    """Return the token whose result is the offset of the last replacement with `until="started"`.
+def superseded_result_id(message_id: bytes, key: bytes | None) -> bytes:
+    """Return the result id that holds the offset of the last replacement with `until="started"`.
 
     With it, a repeated request can finish the withdrawals of one that was interrupted.
     """
@@ -61,5 +61,5 @@ def superseded_token(message_id: bytes, key: bytes | None) -> bytes:
     return b"superseded " + blake2b(name, digest_size=16).digest()
 
 
-def _token(offset: int) -> bytes:
+def _result_id(offset: int) -> bytes:
     return LINK_PREFIX + offset.to_bytes(8, "big")

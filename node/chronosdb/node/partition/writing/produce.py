@@ -1,6 +1,6 @@
 """The proposal behind Kafka's Produce.
 
-An idempotent producer numbers its records. Two receipts are logged with each of its batches, so its
+An idempotent producer numbers its records. Two results are stored with each of its batches, so its
 state survives restarts and failovers: one recognizes a retry, and one holds the next number.
 """
 
@@ -24,10 +24,10 @@ from chronosdb.wire.errors import Conflict
 
 #: Sequence numbers wrap around at this value.
 _SEQUENCES: Final = 2**31
-#: The tokens differ in length from each other and from the 16-byte tokens of native requests.
-_PRODUCER_TOKEN: Final = struct.Struct(">q")
-_BATCH_TOKEN: Final = struct.Struct(">qhii")
-#: The receipt of a batch whose records did not all become new events.
+#: These result ids differ in length from each other and from the 16-byte ids of native requests.
+_PRODUCER_RESULT_ID: Final = struct.Struct(">q")
+_BATCH_RESULT_ID: Final = struct.Struct(">qhii")
+#: The stored result of a batch whose records did not all become new events.
 _SCATTERED: Final = 2**63 - 1
 
 
@@ -57,27 +57,27 @@ def earlier_result(staging: Staging, sequenced: Sequenced, count: int) -> int | 
     """
     producer_id, epoch, sequence, may_start = sequenced
     expected = sequence if may_start else 0
-    if (state := staging.receipt(_PRODUCER_TOKEN.pack(producer_id))) is not None:
+    if (state := staging.stored_result(_PRODUCER_RESULT_ID.pack(producer_id))) is not None:
         if state // _SEQUENCES > epoch:
             raise StaleProducer(f"epoch {epoch} of producer {producer_id} has ended")
         expected = state % _SEQUENCES if state // _SEQUENCES == epoch else 0
     if sequence == expected:
         return None
-    # A receipt for a later sequence number dates from before the numbers wrapped around.
+    # A stored result for a later sequence number dates from before the numbers wrapped around.
     is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
-    token = _BATCH_TOKEN.pack(producer_id, epoch, sequence, count)
-    if not is_earlier or (result := staging.receipt(token)) is None:
+    result_id = _BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count)
+    if not is_earlier or (result := staging.stored_result(result_id)) is None:
         raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
     return result
 
 
-def add_receipts(staging: Staging, sequenced: Sequenced, count: int, result: int) -> list[Draft]:
-    """Stage the receipts of a producer's next batch."""
+def store_results(staging: Staging, sequenced: Sequenced, count: int, result: int) -> list[Draft]:
+    """Stage the stored results of a producer's next batch."""
     producer_id, epoch, sequence, _ = sequenced
     following = epoch * _SEQUENCES + (sequence + count) % _SEQUENCES
     return [
-        staging.add_receipt(_BATCH_TOKEN.pack(producer_id, epoch, sequence, count), result),
-        staging.add_receipt(_PRODUCER_TOKEN.pack(producer_id), following),
+        staging.store_result(_BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count), result),
+        staging.store_result(_PRODUCER_RESULT_ID.pack(producer_id), following),
     ]
 
 
@@ -123,7 +123,7 @@ class ProduceProposal(PublishProposal):
         first = staging.next_offset
         parts = self._stage(staging)
         result = first if staging.next_offset == first + count else _SCATTERED
-        return [*parts, *add_receipts(staging, sequenced, count, result)]
+        return [*parts, *store_results(staging, sequenced, count, result)]
 
     def _stage(self, staging: Staging) -> list[Draft]:
         if not any(self._effects.verbs):  # Only publishes.

@@ -93,7 +93,7 @@ def hold(
     draft = producer_records.hold(key, entries, staging.now_ms, staging.epoch)
     if batch is None:
         return draft
-    return records.atomic([draft, *produce.add_receipts(staging, *batch, result=0)])
+    return records.atomic([draft, *produce.store_results(staging, *batch, result=0)])
 
 
 def end(staging: Staging, key: bytes, identity: Identity, *, commit: bool) -> Draft | None:

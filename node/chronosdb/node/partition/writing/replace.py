@@ -26,7 +26,7 @@ class ReplaceProposal(PublishProposal):
     """A request to store events and, in the same record, cancel pending ones with their ids.
 
     With KEEP, the pending events stay instead, and those with their ids are duplicates.
-    Message ids cannot tell a retry from a further replacement, so each request has a unique token.
+    Message ids cannot tell a retry from a further replacement, so each request has a unique id.
     """
 
     def __init__(
@@ -34,14 +34,14 @@ class ReplaceProposal(PublishProposal):
         batch: EventBatch | SingleEvent,
         outcome: PublishOutcome,
         acks: Acks,
-        token: bytes,
+        request_id: bytes,
         *,
         reuse: Reuse,
         elsewhere: Sequence[Entry] = (),
         fired: FiredEvents | None = None,
     ) -> None:
         super().__init__(batch, outcome, acks)
-        self._token = token
+        self._request_id = request_id
         self._reuse = reuse
         #: Cancels of the events that a Kafka producer placed in other partitions.
         self._elsewhere = elsewhere
@@ -50,7 +50,7 @@ class ReplaceProposal(PublishProposal):
 
     @override
     def decide(self, staging: Staging) -> Draft | None:
-        if (first_offset := staging.receipt(self._token)) is not None:
+        if (first_offset := staging.stored_result(self._request_id)) is not None:
             self._fired.is_repeat = True
             self._placement = self._placed(staging, first_offset, self._kept_before(staging))
             return None
@@ -63,11 +63,13 @@ class ReplaceProposal(PublishProposal):
             return None
         relayed = enqueue(staging, self._elsewhere)
         staging.has_effects |= bool(relayed)
-        receipt = staging.add_receipt(self._token, first_offset)
-        kept = [staging.add_receipt(self._row_token(i), offset) for i, offset in plan.kept.items()]
+        stored = staging.store_result(self._request_id, first_offset)
+        kept = [
+            staging.store_result(self._row_request_id(i), offset) for i, offset in plan.kept.items()
+        ]
         parts = plan.stage()
         self._placement = self._placed(staging, first_offset, plan.kept)
-        return records.atomic([*parts, *relayed, *kept, receipt])
+        return records.atomic([*parts, *relayed, *kept, stored])
 
     def _placed(self, staging: Staging, first_offset: int, kept: Mapping[int, int]) -> Placement:
         """Return the result, given the first new offset and the kept events' offsets by index."""
@@ -85,8 +87,8 @@ class ReplaceProposal(PublishProposal):
     def _kept_before(self, staging: Staging) -> dict[int, int]:
         """Return the offsets of the events that the first attempt has kept, by index."""
         rows = range(self._batch.count if self._reuse.keeps else 0)
-        found = ((i, staging.receipt(self._row_token(i))) for i in rows)
+        found = ((i, staging.stored_result(self._row_request_id(i))) for i in rows)
         return {i: offset for i, offset in found if offset is not None}
 
-    def _row_token(self, i: int) -> bytes:
-        return self._token + i.to_bytes(4, "big")
+    def _row_request_id(self, i: int) -> bytes:
+        return self._request_id + i.to_bytes(4, "big")

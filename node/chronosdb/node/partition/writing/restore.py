@@ -13,7 +13,7 @@ from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.cancel_receipts import LookUp
+from chronosdb.node.partition.writing.cancel_results import LookUp
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
@@ -25,7 +25,7 @@ _OVERHEAD: Final = 256
 class RestoreProposal:
     """Publishes copies of cancelled events, unless one was erased or its id was used since.
 
-    `outcome` gets the number of copies, including those of an earlier request with the same token.
+    `outcome` gets the number of copies, including those of an earlier request with the same request id.
     """
 
     sheddable = True
@@ -36,7 +36,7 @@ class RestoreProposal:
         self,
         batch: EventBatch,
         originals: Mapping[int, int],
-        token: bytes,
+        request_id: bytes,
         outcome: Callable[[int | ChronosError], None],
         *,
         latest: EventBatch,
@@ -51,16 +51,16 @@ class RestoreProposal:
         self._barred = barred
         self._batch = batch
         self._originals = originals
-        self._token = token
+        self._request_id = request_id
         self._outcome = outcome
         self._count = 0
         self.nbytes = len(batch.blob) + 16 * len(originals) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
-        earlier = staging.receipt(self._token)
+        earlier = staging.stored_result(self._request_id)
         ids = self._batch.ids()
         holders = staging.find(ids) or [None] * len(ids)
-        barred = self._barred(staging.receipts)
+        barred = self._barred(staging.stored_results)
         rows = [
             row
             for row, offset in self._originals.items()
@@ -80,7 +80,7 @@ class RestoreProposal:
         parts += _stage_moves(staging, batch, latest, start)
         parts += links.note_all(staging, targets)
         if earlier is None:
-            parts.append(staging.add_receipt(self._token, len(rows)))
+            parts.append(staging.store_result(self._request_id, len(rows)))
         return records.atomic(parts) if len(parts) > 1 else parts[0]
 
     def committed(self) -> None:

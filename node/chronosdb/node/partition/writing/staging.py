@@ -92,26 +92,26 @@ class Staging(Struct):
     has_effects: bool = False
     #: The transactional Kafka producers that this group changes or forgets.
     producers: dict[bytes, Producer | None] | None = None
-    _receipts: dict[bytes, int] = {}
+    _results: dict[bytes, int] = {}
 
     @property
     def pending(self) -> int:
         """The number of pending events, including staged changes."""
         return len(self.state.timers.pending) + self.waiting
 
-    def receipt(self, token: bytes) -> int | None:
-        """Return the result of the request with this token, or None if the request is new."""
-        staged = self._receipts.get(token)
-        return self.state.receipts.get(token) if staged is None else staged
+    def stored_result(self, result_id: bytes) -> int | None:
+        """Return the stored or staged result with this id, or None if the request is new."""
+        staged = self._results.get(result_id)
+        return self.state.results.get(result_id) if staged is None else staged
 
-    def receipts(self, tokens: Sequence[bytes]) -> dict[bytes, int]:
-        """Return the results of many requests by token, together with all that are staged."""
-        return self.state.receipts.get_many(tokens) | self._receipts
+    def stored_results(self, result_ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the results of many requests by result id, together with all that are staged."""
+        return self.state.results.get_many(result_ids) | self._results
 
-    def add_receipt(self, token: bytes, result: int) -> Draft:
-        """Stage the result of a request, and return the RECEIPT record for it."""
-        self._receipts[token] = result
-        return records.receipt(token, result, self.now_ms, self.epoch)
+    def store_result(self, result_id: bytes, result: int) -> Draft:
+        """Stage the result of a request, and return the RESULT record for it."""
+        self._results[result_id] = result
+        return records.result(result_id, result, self.now_ms, self.epoch)
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up ids in the dedup index and in this write group. Return None if all are new."""

@@ -37,9 +37,9 @@ from chronosdb.wire.messages import LogName
 
 T = TypeVar("T")
 
-#: The receipt of a transaction that had lost its lease. It also stops a delayed copy of the request.
+#: The stored result of a transaction that had lost its lease. It also stops a delayed copy of the request.
 _FENCED: Final = 0
-#: Bytes of a record's headers, receipt and group name.
+#: Bytes of a record's headers, stored result and group name.
 _OVERHEAD: Final = 512
 
 
@@ -59,7 +59,7 @@ class Inputs:
 class Transaction:
     """A transaction that is ready to be written."""
 
-    token: bytes
+    request_id: bytes
     #: The effects by partition, or the reason to refuse them unless they are already committed.
     effects: Mapping[LogName, Effects] | ChronosError
     inputs: Inputs | None = None
@@ -144,7 +144,7 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         fired: FiredEvents,
     ) -> None:
         super().__init__(here, record_bytes, outcome, fired)
-        #: The dedup window, for which receipts are kept.
+        #: The dedup window, for which stored results are kept.
         self._window_ms = window_ms
         self._transaction = transaction
         self._reads: Reads = {}
@@ -161,25 +161,25 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self.nbytes = _OVERHEAD + sum(len(some.batch.blob) for some in effects.values())
 
     def decide(self, staging: Staging) -> Draft | None:
-        token = self._transaction.token
+        request_id = self._transaction.request_id
         inputs = self._transaction.inputs
-        if (receipt := staging.receipt(token)) is not None:
+        if (stored := staging.stored_result(request_id)) is not None:
             self._fired.is_repeat = True
             self._result = (
                 _lease_lost(self._window_ms)
-                if receipt == _FENCED
-                else CommitResult(receipt, duplicate=True)
+                if stored == _FENCED
+                else CommitResult(stored, duplicate=True)
             )
             return None
         if inputs is not None and not _may_acknowledge(staging, inputs):
             self._result = _lease_lost(self._window_ms)
-            return staging.add_receipt(token, _FENCED)
+            return staging.store_result(request_id, _FENCED)
         if isinstance(self._transaction.effects, ChronosError):
             raise self._transaction.effects
         plan = None
         outgoing = self._remote
         if self._local is not None:
-            plan, letters = self._plan(staging, self._local, self._reads, token)
+            plan, letters = self._plan(staging, self._local, self._reads, request_id)
             outgoing = outgoing + letters
         ack_bytes = 0 if inputs is None else 16 * len(inputs.runs)
         parts = self._stage(staging, plan, outgoing, self._record_bytes - ack_bytes)
@@ -187,7 +187,7 @@ class CommitProposal(_EffectsProposal[CommitResult]):
             parts.append(_acknowledge(staging, inputs))
         committed_ms = max(staging.now_ms, _FENCED + 1)
         self._result = CommitResult(committed_ms, duplicate=False)
-        return records.atomic([*parts, staging.add_receipt(token, committed_ms)])
+        return records.atomic([*parts, staging.store_result(request_id, committed_ms)])
 
     @override
     def committed(self) -> None:

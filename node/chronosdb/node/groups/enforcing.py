@@ -47,7 +47,7 @@ class _Keeper:
     quotas: dict[str, Quota] = field(default_factory=dict)
 
 
-class Steering:
+class ControlEnforcer:
     """The gates and quotas of one node. A group without controls has neither."""
 
     def __init__(
@@ -153,16 +153,16 @@ class Steering:
             if limits == Limits() and not paused:
                 del self._gates[key]
         for partition in self._consumers.partitions(key):
-            self._steer(partition, key)
+            self._apply_controls(partition, key)
             group = partition.opened_group(key[1])
             if is_changed and key in self._gates and group is not None:
                 group.empty_buffers()  # Buffered events would escape the controls.
 
     def _opened(self, partition: Partition, group: str) -> None:
         self._refresh()  # `run` may not have seen the latest metadata yet.
-        self._steer(partition, (partition.id.topic, group))
+        self._apply_controls(partition, (partition.id.topic, group))
 
-    def _steer(self, partition: Partition, key: GroupKey) -> None:
+    def _apply_controls(self, partition: Partition, key: GroupKey) -> None:
         info = self._controlled.get(key)
         settings = info.controls if info else {}
         partition.apply_controls(key[1], settings, self._gates.get(key), _key_limits(info))

@@ -15,7 +15,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import LogLock
 
 
-def upkeep(
+def maintenance(
     env: Environment,
     state: PartitionState,
     reads: ReadResources,

@@ -1,0 +1,78 @@
+"""The stored results that let a bulk cancel be undone exactly. They need feature level 4.
+
+Each record of a bulk cancel stores a result under the cancel's id. Cancelling an event that is
+cancelled already changes nothing, but stores a result too, which the undo respects. The results last
+for the dedup window, which is also how long an event can be restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from hashlib import blake2b
+from typing import NamedTuple, TypeAlias
+
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.raft import FeatureLevel
+from chronosdb.wal import Draft
+
+#: Returns the stored results that exist for some result ids.
+LookUp: TypeAlias = Callable[[Sequence[bytes]], Mapping[bytes, int]]
+
+
+class Cancelled(NamedTuple):
+    """An event, and the place of its cancellation in the log; see `CancelScan`."""
+
+    offset: int
+    key: bytes | None
+    mark: int
+
+
+def bulk_result_id(cancel_id: str) -> bytes:
+    """Return the result id of a bulk cancel. Its result is a log time that none of its records precedes."""
+    return b"bulk cancel " + cancel_id.encode()
+
+
+def note_bulk(staging: Staging, cancel_id: str) -> Draft:
+    """Stage the result for one record of a bulk cancel."""
+    result_id = bulk_result_id(cancel_id)
+    began_ms = staging.stored_result(result_id)
+    return staging.store_result(
+        result_id, staging.state.applied_ms if began_ms is None else began_ms
+    )
+
+
+def is_new_repeat(staging: Staging, offset: int) -> bool:
+    """Tell whether a further cancel of a cancelled event has to be recorded."""
+    return staging.feature_level() >= FeatureLevel.V4 and not staging.stored_result(
+        _event_result_id(offset)
+    )
+
+
+def note_repeats(staging: Staging, offsets: Iterable[int]) -> list[Draft]:
+    """Stage the results for further cancels of cancelled events."""
+    return [staging.store_result(_event_result_id(offset), 1) for offset in offsets]
+
+
+def note_key(staging: Staging, key: bytes) -> Draft:
+    """Stage the result for a cancel of all of a key's events, some of which were cancelled before."""
+    return staging.store_result(_key_result_id(key), staging.state.applied_lsn)
+
+
+def repeated(events: Sequence[Cancelled], look_up: LookUp) -> set[int]:
+    """Return the indices of the events that were cancelled again."""
+    by_event = [_event_result_id(event.offset) for event in events]
+    by_key = {key: _key_result_id(key) for _, key, _ in events if key is not None}
+    found = look_up([*by_event, *by_key.values()])
+    return {
+        index
+        for index, (_, key, mark) in enumerate(events)
+        if found.get(by_event[index]) or (key is not None and mark <= found.get(by_key[key], 0))
+    }
+
+
+def _event_result_id(offset: int) -> bytes:
+    return b"cancelled event " + offset.to_bytes(8, "big")
+
+
+def _key_result_id(key: bytes) -> bytes:
+    return b"cancelled key " + blake2b(key, digest_size=16).digest()
