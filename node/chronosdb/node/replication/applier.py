@@ -78,6 +78,7 @@ class Applier:
 
 
 def _read_batch(log: Log, start_lsn: int, stop_lsn: int) -> list[Record]:
+    """Read the next batch of records in `[start_lsn, stop_lsn)`. Does blocking I/O."""
     records: list[Record] = []
     nbytes = 0
     for record in log.scan(start_lsn, stop_lsn):

@@ -29,8 +29,9 @@ class Assignment:
     min_insync: int = 1
 
 
-#: (partition, current assignment, new ISR) → the resulting assignment. An unchanged version means
-#: that the proposal was rejected for good. None means that the outcome is unknown.
+#: Proposes a new ISR, given the partition and its current assignment, and returns the resulting
+#: assignment. An unchanged version means that the proposal was rejected for good. None means that
+#: the outcome is unknown.
 Propose: TypeAlias = Callable[
     [PartitionId, Assignment, tuple[str, ...]], Awaitable[Assignment | None]
 ]

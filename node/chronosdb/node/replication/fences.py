@@ -25,11 +25,11 @@ _FORMAT: Final = 1
 
 class _File(msgspec.Struct, frozen=True):
     format: int
-    #: By directory name of the partition.
+    #: The fencing epochs. Every replica in this file is named by its partition's directory.
     epochs: Mapping[str, int]
     #: The incomplete replicas.
     parts: frozenset[str]
-    #: Missing in older files; each replica is added when it is opened.
+    #: The replicas that this node hosts. Older files lack this, so each is added when it opens.
     held: frozenset[str] = frozenset()
     unverified: frozenset[str] = frozenset()
     #: The topic name of each held replica.
@@ -122,6 +122,7 @@ class Fences:
             )
 
     def _write(self, **changed: Any) -> None:
+        """Replace some fields of the file atomically, and only then adopt them in memory."""
         file = msgspec.structs.replace(self._file, **changed)
         self._disk.write_file_atomic(self._path, msgspec.json.encode(file, order="deterministic"))
         self._file = file

@@ -82,12 +82,13 @@ class FollowerProgress:
         self.busy = False
         #: The newest records can be committed without this follower, so they are sent later.
         self.is_spare = False
-        #: The time of the sender's next check; None: only when woken.
+        #: When the sender will next check this follower; None if it waits to be woken.
         self.due_s: float | None = None
         #: Whether a replication session must be started before records can be sent.
         self.must_begin = True
         self._session = 0
         self._next_lsn = 0
+        #: For the session's first append; see the fields of `AppendItem` with these names.
         self._reset: PlainPoint | None = None
         self._forked_lsn: int | None = None
         self._fork_is_inexact = False
@@ -154,7 +155,11 @@ class FollowerProgress:
         return BeginItem(identity.topic_id, identity.partition, self._leader.epoch, version)
 
     def begun(self, response: BeginResult) -> None:
-        """Handle the follower's response to a session start: find the LSN to replicate from."""
+        """Handle the follower's response to a session start: find the LSN to replicate from.
+
+        That is the end of the two logs' common prefix. If there is none, or the leader has deleted
+        that part, the follower must empty its log and restart at the leader's first segment.
+        """
         if response.status is Status.STALE:
             self._leader.refused(response.epoch)
         if response.status is not Status.OK:

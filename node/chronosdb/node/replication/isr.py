@@ -57,10 +57,10 @@ class IsrTracker:
         self._behind_s: dict[str, float] = {}
         #: Invariant: holds a proposed ISR for as long as the proposal can still be committed.
         self._proposed: tuple[str, ...] | None = None
-        #: Whether an earlier attempt at the same proposal may still be on its way.
+        #: Whether an earlier attempt at the same proposal timed out, and so may still be committed.
         self._outcome_unknown = False
         self._changed = Signal()
-        #: No periodic check is needed, which is the usual state of a partition.
+        #: Whether the periodic `_review` is off because all replicas keep up, as they usually do.
         self._is_idle = False
         #: Returns whether a replica has an active session.
         self.streams: Callable[[str], bool] = lambda _node: False
@@ -126,7 +126,10 @@ class IsrTracker:
             self._agenda.after(_REVIEW_S * 1000, self._review, _REVIEW_TICK_MS)
 
     def _review(self) -> None:
-        """Wake the task only if the ISR must change. Usually the followers keep up."""
+        """Check the ISR periodically, and wake the task only if it must change.
+
+        This is a callback because followers usually keep up. It stops once they all have.
+        """
         self._is_idle = self._is_steady()
         if self._is_idle:
             return
@@ -161,29 +164,47 @@ class IsrTracker:
 
     def _is_steady(self) -> bool:
         """Return whether every replica is in sync and caught up, with no change pending."""
-        one = self.assignment
-        is_full = set(one.isr) == set(one.replicas) and not one.leaving
+        assignment = self.assignment
+        is_full = set(assignment.isr) == set(assignment.replicas) and not assignment.leaving
         return is_full and not self._behind_s and self._proposed is None
 
     def _wanted(self) -> tuple[str, ...]:
+        """Return the ISR that the partition should have next.
+
+        Replicas that are leaving or lagging are removed, as far as that is safe. If none can be,
+        one replica that has caught up is added.
+        """
         now_s = trio.current_time()
-        one = self.assignment
+        assignment = self.assignment
         leaving = [
-            n for n in one.isr if n != self._me and (n in one.leaving or n not in one.replicas)
+            n
+            for n in assignment.isr
+            if n != self._me and (n in assignment.leaving or n not in assignment.replicas)
         ]
         lagging = [
             node
             for since_s, node in sorted((s, n) for n, s in self._behind_s.items())
-            if now_s - since_s > self._lag_max_s and node in one.isr and node not in leaving
+            if now_s - since_s > self._lag_max_s and node in assignment.isr and node not in leaving
         ]
         out = [*leaving, *lagging]
-        smaller = shrunk(one.isr, out, self.synced, self.high_watermark, one.min_insync)
-        if smaller != one.isr:
+        smaller = shrunk(
+            assignment.isr, out, self.synced, self.high_watermark, assignment.min_insync
+        )
+        if smaller != assignment.isr:
             return smaller
-        caught_up = [n for n in one.replicas if n not in one.leaving and self.streams(n)]
-        return grown(one.isr, one.replicas, caught_up, self.synced, self.high_watermark)
+        caught_up = [
+            n for n in assignment.replicas if n not in assignment.leaving and self.streams(n)
+        ]
+        return grown(
+            assignment.isr, assignment.replicas, caught_up, self.synced, self.high_watermark
+        )
 
     async def _try(self, wanted: tuple[str, ...]) -> None:
+        """Propose `wanted` as the new ISR, and handle the outcome.
+
+        `_proposed` stays set while the proposal may still be committed, so that commits need a
+        quorum of both sets. It is cleared when the metadata changes, or after a certain rejection.
+        """
         base = self.assignment
         # Set before the proposal can be committed.
         self._proposed = wanted

@@ -76,7 +76,7 @@ class BeginResult(Struct, frozen=True, array_like=True):
     start_lsn: _Number = 0
     end_lsn: _Number = 0
     epoch_starts: Annotated[list[_EpochStart], Meta(max_length=EPOCH_STARTS_MAX)] = []
-    #: By epoch; tell two uses of one epoch number apart.
+    #: Each epoch's fingerprint, which tells two uses of the same epoch number apart.
     fingerprints: Annotated[dict[_Epoch, _Number], Meta(max_length=EPOCH_STARTS_MAX)] = {}
 
 
@@ -110,7 +110,7 @@ class AppendItem(Struct, frozen=True, array_like=True):
     #: False if the last record continues in the next append.
     whole: bool
     raw: bytes
-    #: With `reset`: from here on the follower's records never were the leader's.
+    #: Set with `reset`. The follower's records from this LSN on were never in the leader's log.
     forked_lsn: _Number | None = None
     #: The follower has less than it acknowledged to this leader.
     regressed: bool = False
@@ -165,7 +165,7 @@ class FenceResponse(Struct, frozen=True, array_like=True):
     positions: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number]], Meta(max_length=FENCES_MAX)
     ]
-    #: The same for replicas that are not witnesses, each with its trust level.
+    #: The positions of the replicas that are not witnesses, each with its trust level.
     suspects: Annotated[
         list[tuple[_Number, _Number, _Epoch, _Number, Trust]], Meta(max_length=FENCES_MAX)
     ] = []

@@ -52,7 +52,7 @@ def shrunk(
     """
     kept = tuple(isr)
     for node in lagging:
-        rest = tuple(one for one in kept if one != node)
+        rest = tuple(other for other in kept if other != node)
         if len(rest) >= max(1, min_insync) and holds(rest, synced, high_watermark):
             kept = rest
     return kept
@@ -68,12 +68,13 @@ def grown(
     """Add at most one caught-up replica to the ISR, keeping the order of `replicas`."""
     for node in replicas:
         if node not in isr and node in caught_up and synced.get(node, 0) >= high_watermark:
-            larger = tuple(one for one in replicas if one in isr or one == node)
+            larger = tuple(replica for replica in replicas if replica in isr or replica == node)
             if len(larger) == len(isr) + 1 and holds(larger, synced, high_watermark):
                 return larger
     return tuple(isr)
 
 
 def _reached(isr: Collection[str], synced: Mapping[str, int]) -> int:
+    """Return the highest LSN that a quorum of `isr` has synced."""
     ends = sorted(map(synced.get, isr, repeat(0)), reverse=True)
     return ends[quorum(len(ends)) - 1]

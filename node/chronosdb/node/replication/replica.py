@@ -150,7 +150,7 @@ class Replica:
         self._open: OpenReplica | None = None
         #: The newest epoch seen in any message.
         self._seen = assignment.epoch
-        #: The last epoch that it led, or may have led before a restart.
+        #: The last epoch that this replica led, or may have led before a restart.
         self._led = 0
         #: Guards changes to the log and the role.
         self._lock = plan.log_lock
@@ -165,10 +165,11 @@ class Replica:
         #: The current fault, if any: the log is corrupt, the disk is full, or the leader has lost
         #: committed records.
         self._fault: ReplicaFault | None = None
-        #: The last epoch whose leader offered records during a fault.
+        #: The last epoch whose leader offered records while this replica had a fault. If that is
+        #: the current epoch, the log can be quarantined, because that leader will send it again.
         self._wanted_by = 0
         self._read_error_grace = ReadErrorGrace()
-        #: Set when its log is closed, after `stop`.
+        #: Set when the log has been closed, after `stop` or `drop`.
         self.closed = trio.Event()
 
     # Called by the replica manager.
@@ -303,6 +304,7 @@ class Replica:
         self._change()
 
     async def begin(self, item: BeginItem) -> BeginResult:
+        """Start a replication session, unless the leader is outdated or we cannot follow yet."""
         if item.epoch < self.floor:
             return BeginResult(Status.STALE, self.floor)
         self.see(item.epoch)
@@ -316,7 +318,10 @@ class Replica:
             return BeginResult(Status.AGAIN, self.floor)
 
     def append_now(self, item: AppendItem, done: Callable[[AppendResult], None]) -> bool:
-        """Take records in a turn of the commit loop; return False if they need `append`."""
+        """Try the fast path for an append, in a turn of the commit loop, without a task.
+
+        Return False, with nothing changed, if the caller must use `append` instead.
+        """
         follower = self._follower
         return (
             follower is not None
@@ -326,6 +331,10 @@ class Replica:
         )
 
     async def append(self, item: AppendItem) -> AppendResult:
+        """Store a leader's records under the log's lock, and update how far we are trusted.
+
+        If the leader lacks records that we know to be committed, that becomes the replica's fault.
+        """
         async with self._lock:
             if item.epoch < self.floor:
                 return AppendResult(Status.STALE, self.floor)
@@ -371,9 +380,10 @@ class Replica:
 
     @property
     def _may_lead(self) -> bool:
-        one = self.assignment
-        is_mine = one.leader == self._context.leader.me
-        return is_mine and one.epoch > self._used_epoch and one.epoch >= self.floor
+        """Whether the metadata names this node as leader, in a current epoch that is unused."""
+        assignment = self.assignment
+        is_mine = assignment.leader == self._context.leader.me
+        return is_mine and assignment.epoch > self._used_epoch and assignment.epoch >= self.floor
 
     @property
     def _used_epoch(self) -> int:
@@ -384,6 +394,7 @@ class Replica:
         return max(self._led, 0 if self._open is None else self._open.epochs.last)
 
     def _change(self) -> None:
+        """Wake every task that waits for a change of role or state."""
         self._changed.set()
         self._changed = trio.Event()
 
@@ -408,6 +419,7 @@ class Replica:
             await self._reset_log(follower, follower.reset_at)
 
     async def _run(self, follower: Follower) -> None:
+        """Run the follower, and record the corrupt record that ends it as the fault."""
         self._fault = await until_corrupt(follower)
         self._change()
 
@@ -445,7 +457,7 @@ class Replica:
             await trio.sleep(_PAUSE_S)
 
     async def _lead(self) -> None:
-        """Lead until deposed or stopped."""
+        """Lead until deposed or stopped. Unless stopped, then reopen the log as a follower."""
         async with self._lock:
             # The state may have changed during the wait for the lock.
             if not self._may_lead or self._stopping or self._fault is not None:
@@ -559,8 +571,9 @@ class Replica:
             async with self._lock:
                 if self._wanted_by < self.floor:
                     return False
-                # A replica that diverged has lost nothing that the leader lacks. Marked incomplete,
-                # two of them would block every election.
+                # A replica that diverged is only marked unverified, because it has lost nothing
+                # that the leader has. If two such replicas were marked incomplete, they would block
+                # every election.
                 diverged = isinstance(why, CommittedLost)
                 await (
                     self._context.note_unverified if diverged else self._context.note_incomplete
@@ -606,11 +619,11 @@ class Replica:
 
     def _call_election(self) -> None:
         """Request a new election if the metadata names this node as the leader."""
-        one = self.assignment
+        assignment = self.assignment
         identity = self.identity
         leader = self._context.leader
-        if one.leader == leader.me:
-            leader.lease.refused(identity.topic_id, identity.partition, one.epoch)
+        if assignment.leader == leader.me:
+            leader.lease.refused(identity.topic_id, identity.partition, assignment.epoch)
 
     async def _pause(self) -> None:
         """Wait for the retry delay, or until the replica is stopped."""

@@ -117,7 +117,8 @@ class ReplicaManager:
         self._replicas: dict[tuple[int, int], Replica] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
-        #: The same, also once it is cancelled: a leader's last write may end after that.
+        #: The same nursery, but still set once it is cancelled, because a leader's last write may
+        #: end after that.
         self._sender_tasks: trio.Nursery
         self._appending = trio.CapacityLimiter(_CONCURRENCY)
         self._stopping = trio.Event()
@@ -310,6 +311,7 @@ class ReplicaManager:
         return self._context.repairer.repairs
 
     async def _record(self, item: RecordRequest) -> RecordResponse:
+        """Serve a peer's request for a copy of a record, with which it repairs its log."""
         replica = self._replicas.get((item.topic_id, item.partition))
         if replica is None or replica.opened is None:
             return RecordResponse(0, 0, [], 0, True, b"")
@@ -353,6 +355,7 @@ class ReplicaManager:
         )
 
     def _serve_append(self, peer: str, body: bytes, respond: Respond) -> None:
+        """Queue a peer's append request for the commit loop. This is a callback, not a task."""
         try:
             items = decode(body, AppendRequest).items
         except BadMessage as error:
@@ -360,7 +363,8 @@ class ReplicaManager:
             respond(b"")
             return
         if self._env.disk_watch.is_stalled():
-            # Requests would pile up, and at last take the place of the peer's heartbeats.
+            # Refuse at once. Otherwise requests would pile up, and finally crowd out the peer's
+            # heartbeats.
             respond(encode(AppendResponse([AppendResult(Status.AGAIN, 0)] * len(items))))
         else:
             self._loop.writers.soon(partial(self._append_all, items, respond))
@@ -429,6 +433,7 @@ def _method(kind: type[Q], work: Callable[[Q], Awaitable[A]]) -> Method:
 
 
 async def _position(want: tuple[Replica, int]) -> tuple[int, int, int, int, Trust] | None:
+    """Return a replica's row for a `FenceResponse`, or None if its log is unusable."""
     replica, epoch = want
     found = await replica.position(epoch)
     return (

@@ -152,7 +152,9 @@ class RollbackGuard:
         await synced()
         checked: set[PartitionId] = set()
         # The metadata can remove more replicas while others are being checked.
-        while removed := [one for one in self._sort_logs(me, data_dir) if one not in checked]:
+        while removed := [
+            partition for partition in self._sort_logs(me, data_dir) if partition not in checked
+        ]:
             checked.update(removed)
             async with trio.open_nursery() as nursery:
                 for identity in removed:
@@ -166,10 +168,10 @@ class RollbackGuard:
             for index in range(topic.partitions)
             if has_replica(topic, index, me)
         ]
-        self._watermarks.retain([one.log_id for one in held])
+        self._watermarks.retain([partition.log_id for partition in held])
         if self.is_suspect:
             # Includes replicas that the directory is too old to know about.
-            self._fences.mark_unverified([one.directory for one in held])
+            self._fences.mark_unverified([partition.directory for partition in held])
             self._directory.set(self._identity)
             self._watermarks.sync()
             self._replica.restore_vote()
@@ -209,6 +211,7 @@ class RollbackGuard:
         return removed
 
     def _suspect(self, why: str) -> None:
+        """Warn of a possible rollback, and record that durably so that a restart remembers it."""
         logger.warning(
             "this node's data directory may have been rolled back to an older state (%s)."
             " Elections cannot rely on this node until it has caught up, so make sure that all"

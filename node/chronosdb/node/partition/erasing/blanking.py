@@ -53,7 +53,7 @@ class Effects(NamedTuple):
 
     @classmethod
     def of(cls, state: PartitionState) -> Effects | None:
-        """Return those of a partition, or None if its log has never held any effects."""
+        """Return a partition's unfinished effects, or None if its log has never held any."""
         unrelayed = {target: queue[0][0] for target, queue in state.outbox.queues.items()}
         return cls(unrelayed, state.producers.unfinished()) if state.outbox.is_used else None
 
@@ -122,6 +122,11 @@ class Blanking:
         return _rewritten(self._log.scan(start, stop) if start < stop else (), self._blanked)
 
     def _blanked(self, part: Record, lsn: int) -> bytes | None:
+        """Return the new body of one part of the record at `lsn`, or None to leave it as it is.
+
+        A FIRE record is not changed, but shows the erased events' positions, by which their later
+        FAILURE records are recognized.
+        """
         if part.kind == Kind.FIRE:
             rows = rows_among(self._erased, records.read_due(part).offsets)
             self._positions.add_many(np.array(rows, np.int64) + part.position)
@@ -136,7 +141,11 @@ class Blanking:
         return None
 
     def _blanked_effects(self, part: Record, lsn: int, effects: Effects) -> bytes:
-        """Blank the erased keys' effects. One that is still needed must have been dropped too."""
+        """Return the body of an ENQUEUE or HOLD record with the erased keys' effects blanked.
+
+        An effect that its target still needs is blanked only if the erasure also dropped waiting
+        events.
+        """
         if part.kind == Kind.HOLD:
             key, held = producer_records.read_hold(part)
             commits = [at for own, first, at in effects.held if own == key and first <= lsn]
@@ -167,7 +176,8 @@ def tail_changes(
 ) -> Iterator[Step]:
     """Yield the changes to a segment of a saved tail, which diverged from its log at `from_lsn`.
 
-    Its offsets and positions mean nothing any more, so events go by key, and all failure texts go.
+    The tail's offsets and positions no longer match the log's. Events are therefore chosen by their
+    key, and the failure texts of all events are blanked.
     """
     erased = _After(digests, from_lsn)
 
@@ -212,9 +222,9 @@ def _without_events(part: Record, rows: Callable[[EventBatch, Int64s], list[int]
 
 
 def _without_text(note: records.FailureNote) -> bytes | None:
-    """Encode a failure with spaces for its texts, which may quote its event.
+    """Encode a failure with spaces in place of its texts, which may quote its event.
 
-    One that covers several events has only the node's own words.
+    Return None for a failure that covers several events, because only the node writes such a text.
     """
     runs = records.unpack_runs(note.runs)
     if sum(stop - start for start, stop in runs) > 1:

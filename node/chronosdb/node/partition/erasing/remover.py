@@ -97,6 +97,10 @@ class Remover:
             self._log.release_files()
 
     async def _pass(self, building: trio.Lock) -> None:
+        """Remove the bytes of the oldest erasures, in the steps that the module's docstring lists.
+
+        If `Erasures.redo` is called meanwhile, no progress is recorded, so the pass is repeated.
+        """
         state = self._state
         erasures = self._state.erasures
         log = self._log
@@ -127,6 +131,7 @@ class Remover:
     async def _rewrite(
         self, segment: SegmentInfo, steps: Iterator[Step], building: trio.Lock
     ) -> None:
+        """Replace a segment with a copy that has the changes in `steps`, if there are any."""
         if (first := await self._run_steps(steps)) is None:
             return
         log = self._log
@@ -174,6 +179,7 @@ class Remover:
 
 
 def _build(copy: SegmentCopy, steps: Iterator[Step]) -> Iterator[None]:
+    """Fill a segment's copy and replace the changed records in it. Yields between steps."""
     yield from copy.fill()
     for step in steps:
         if step is None:

@@ -30,10 +30,11 @@ READ_BYTES: Final = 4 * 1024 * 1024
 
 
 class Fetcher:
-    """Reads one partition's events. Only `cached` and `reader` give the contents of erased ones.
+    """Reads one partition's events, and hides the contents of erased ones.
 
-    The async methods raise OutOfRange if the first event is not stored, CorruptRecord if it is
-    corrupt, and LogClosed after the partition has stopped.
+    Only `cached` and `reader` do not hide them. The async methods raise OutOfRange if the first
+    event is not stored, CorruptRecord if it is corrupt, and LogClosed after the partition has
+    stopped.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class Fetcher:
         return due, self._shown(due.offsets, pages)
 
     def shown(self, offsets: Int64s, slices: list[Slice]) -> list[Slice]:
-        """Hide what was erased from the events at `offsets`, which were found in memory."""
+        """Hide the contents of erased events in `slices`, which were found in memory."""
         erased = self._state.erasures.offsets
         return hide_in_slices(erased, offsets, slices) if erased else slices
 

@@ -24,7 +24,8 @@ from chronosdb.wal import WalError
 
 #: The first window. A group that is fewer positions behind than this has no backlog.
 _WINDOW_MIN: Final = 1024
-#: A backlog whose deliveries come from more cached records than this is faster from the index.
+#: If one delivery is spread over more cached records than this, reading ahead through the event
+#: index is faster than using the cache.
 _SCATTERED: Final = 64
 
 #: Runs a read in a task, and has `find` called again afterwards.
@@ -43,14 +44,14 @@ class GroupReader:
         #: Invariant: each is in position order, and the backlog has no gaps.
         self._backlog = PageBuffer(fetcher.resources)
         self._retries = PageBuffer(fetcher.resources)
-        #: The first position that was never granted, about.
+        #: Approximately the first position that has never been delivered.
         self._position = position
         #: Events in the last window of the backlog.
         self._window = 0
         self._reading = False
         #: The position at which the last read failed, and why.
         self._failure: tuple[int, WalError] | None = None
-        #: Whether `find` has nothing until the running read ends.
+        #: Whether `find` has returned None, and is waiting for the running read to end.
         self.waiting = False
 
     def keeps_up(self, end: int) -> bool:
@@ -97,12 +98,16 @@ class GroupReader:
         return None
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
-        """Return the events to read one by one, in order; none if the backlog comes first."""
+        """Return the grants to read by themselves, or none if the backlog's window serves them.
+
+        Retries are not consecutive, and neither are the positions that a compaction has kept.
+        """
         if grants[0].start < self._fetcher.compacted_end:
             return sorted(grant for grant in grants if grant.start >= grants[0].start)
         return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
+        """Return the first granted events, as far as the record cache or the prefetcher has them."""
         due = self._fetcher.cached.fired([grant[:2] for grant in grants])
         slices = self._prefetcher.slices(due) if len(due.offsets) else []
         return Loaded(due, slices) if slices else None
@@ -125,6 +130,7 @@ class GroupReader:
         self._spawn(lambda: self._read(buffer, grants))
 
     async def _read(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
+        """Read the granted events into `buffer`. An error is kept for `find` to raise."""
         fetcher = self._fetcher
         positions = positions_of(grants)
         runs = [(grant.start, grant.stop) for grant in grants]

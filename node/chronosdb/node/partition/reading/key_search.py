@@ -18,11 +18,12 @@ from chronosdb.wal import OutOfRange, WalError
 
 logger = logging.getLogger(__name__)
 
-#: A search first reads the newest part of the log itself, if that is no larger than this.
+#: A search first indexes the log's unindexed part itself. If that is larger than this, the search
+#: gives up and leaves it to the indexer.
 _BACKLOG_BYTES_MAX: Final = 128 * 1024 * 1024
 #: A search returns at most this many entries.
 FOUND_MAX: Final = 1024 * 1024
-#: The indexer leaves less than this to the searches.
+#: The indexer ignores an unindexed part that is smaller than this. Searches read it themselves.
 _BACKLOG_BYTES_MIN: Final = 1024 * 1024
 #: The log that one call of a thread reads, and the limits of one run.
 _STEP_BYTES: Final = 256 * 1024
@@ -77,6 +78,7 @@ class KeyIndexer:
         self._index.log.release_files()
 
     async def _try_run(self, building: trio.Lock) -> bool:
+        """Store one run of the index. Return False if that failed, and must be retried later."""
         if self._index.log.has_space():
             try:
                 async with building:
@@ -91,6 +93,10 @@ class KeyIndexer:
         return False
 
     async def _store_run(self) -> None:
+        """Read one run's keys from the log in small steps, and write them to the store.
+
+        With a large backlog, the steps are larger and have no pauses.
+        """
         keys = self._keys
         run = self._threads.run
         stop_lsn = min(keys.keyed_lsn, max(keys.read_lsn, self._index.log.start_lsn) + _RUN_BYTES)

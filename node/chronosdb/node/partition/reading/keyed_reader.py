@@ -23,7 +23,8 @@ class KeyedReader(GroupReader):
         #: The first position of the latest delivery, and of the one for which the last read began.
         self._first = self._read_for = -1
         self._keys = GroupReader(fetcher, prefetcher, spawn, queue.cursor.low)
-        #: Reads keys again, so that new events never wait for the keys of a backlog.
+        #: A separate reader for the keys that a fair queue wants again, so that new events never
+        #: wait for the keys of a backlog.
         self._rereads: GroupReader | None = None
 
     def keeps_up(self, end: int) -> bool:
@@ -50,6 +51,7 @@ class KeyedReader(GroupReader):
         return has_reread or bool(keys)
 
     def _reread_keys(self, queue: FairQueue, first: int, end: int) -> bool:
+        """Give a fair queue the keys that it wants again, and return whether it got any."""
         reader = self._rereads
         if reader is not None and reader.waiting:
             return False
@@ -64,10 +66,12 @@ class KeyedReader(GroupReader):
         return bool(keys)
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
+        """Return the grants in position order. They are all read by themselves, without a window."""
         self._first = grants[0].start
-        # A read may end early. If it did so before the first event, the next one begins there.
+        # A read may stop early. If the last one did so before it reached the first event of the
+        # delivery, start at that event this time.
         lowest = self._first if self._first == self._read_for else 0
-        return sorted((one for one in grants if one.start >= lowest), key=attrgetter("start"))
+        return sorted((grant for grant in grants if grant.start >= lowest), key=attrgetter("start"))
 
     def _start(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
         self._read_for = self._first

@@ -22,14 +22,15 @@ from chronosdb.node.runtime.clock import Clock
 from chronosdb.wal import WalError
 
 #: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
-#: It ends at a multiple of that, as the wheel's slots do, so that these need no filtering.
+#: The span ends at a multiple of `_SPAN_MS`, as the wheel's slots do, so that those need no
+#: filtering.
 _LEAD_MS: Final = 2000
 _SPAN_MS: Final = 1024
 #: A page is kept this long after its last event was due.
 _KEEP_MS: Final = 250
 #: The checks of all partitions share turns at this interval.
 _TICK_MS: Final = 100
-#: The same for checks after commits, whose new events are cached anyway.
+#: The interval for checks after commits. It can be longer, because new events are cached anyway.
 _COMMIT_TICK_MS: Final = 500
 #: The pause between reads.
 _PAUSE_MS: Final = 5
@@ -111,6 +112,10 @@ class Prefetcher:
         return found
 
     def _check(self) -> None:
+        """Drop outdated events, and start a read if events that are due soon are not in memory.
+
+        Otherwise schedule the next check, if there are timers and a reader that wants them.
+        """
         now_ms = self._clock.now_ms()
         cached = self._fetcher.cached
         self._is_notified = False
@@ -148,6 +153,10 @@ class Prefetcher:
         return min(wanted, fetcher.resources.share() // fetcher.event_bytes)
 
     async def _load(self, due: Due, start_ms: int, limit: int) -> None:
+        """Read up to `limit` of the `due` events into the buffer, the earliest first.
+
+        If some are left over, `_until_ms` moves back so that the next read continues with them.
+        """
         fetcher = self._fetcher
         nbytes = min(limit, due.size) * fetcher.event_bytes
         # The delivery that needs an unreadable event reports it.

@@ -14,7 +14,7 @@ from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import RecordCache
 
-#: Reads in progress. The other worker threads stay free for commits and for the metadata.
+#: The most reads in progress. The other worker threads stay free for commits and for the metadata.
 _THREADS: Final = 16
 #: A delivery that waits may read this much even when no memory is free.
 _READ_BYTES_MIN: Final = 32 * 1024
@@ -38,7 +38,10 @@ class ReadResources:
         self._filled_s: dict[PageBuffer, float] = {}
 
     def share(self) -> int:
-        """Return the byte limit for the next read: half of the free read-ahead memory."""
+        """Return the byte limit for the next read: half of the free read-ahead memory.
+
+        If memory is short, this first empties the buffers that were filled longest ago.
+        """
         stale_s = trio.current_time() - _STALE_S
         while self._filled_s and 2 * self.cache.lent > self._limit:
             buffer, filled_s = next(iter(self._filled_s.items()))

@@ -1,11 +1,12 @@
 """Compaction: retention that keeps the last fired event of each key.
 
-It deletes old segments as retention does, and adds the survivors to the events that are carried. Their
-positions are restated in KEEP records. A pass always deletes the previous pass's copies, so the log
-holds no stale ones.
+A *pass* deletes old segments as retention does, and adds the *survivors*, each key's last event, to
+the events that are carried. Their positions are restated in KEEP records. A pass always deletes the
+previous pass's copies, so the log holds no stale ones.
 
-A tombstone's time starts at the first pass that meets it, which is the one that removes its key's
-values. A reader that saw one of those therefore has that long to reach the tombstone.
+A *tombstone* is an event that deletes its key. It is kept for `tombstone_ms` from the first pass
+that meets it, which is the pass that removes the key's earlier values. A reader that saw one of
+those values therefore has that long to reach the tombstone.
 """
 
 from __future__ import annotations
@@ -46,9 +47,10 @@ _STEP_BYTES: Final = 4 * 1024 * 1024
 #: Keys are compared as they are until there are this many events or bytes; then by their digests.
 _PLAIN_EVENTS: Final = 4 * _STEP_EVENTS
 _PLAIN_BYTES: Final = 8 * 1024 * 1024
-#: The passes whose times are kept for their tombstones. Beyond that, some are kept a little longer.
+#: The most passes whose times are remembered for their tombstones. Beyond that, passes are merged,
+#: and some tombstones are kept a little longer.
 _DATES_MAX: Final = 64
-#: What a survivor takes besides its id and body: its rows in a CARRY and a KEEP record.
+#: The bytes of a survivor besides its id and body: its rows in a CARRY and a KEEP record.
 _OVERHEAD: Final = 49 + ROW_BYTES
 
 _ROW: Final = np.dtype(
@@ -88,7 +90,10 @@ def must_seal(kept: KeptIndex, log: Log, limits: RetentionLimits, now_ms: int) -
 
 
 def _is_overdue(kept: KeptIndex, end: Point, limits: RetentionLimits, now_ms: int) -> bool:
-    """Tell whether the log up to `end` has held something for too long."""
+    """Tell whether time alone makes a pass over the log up to `end` due.
+
+    It does if new events have waited for a day, or if a kept tombstone or event has expired.
+    """
     last = kept.last
     if end.position > kept.end and last.ts_ms <= now_ms - _LAG_MS:
         return True
@@ -148,7 +153,8 @@ class Survivors:
     def records(self, carried_bytes: int, record_bytes: int, *, dated: bool) -> Iterator[Keep]:
         """Yield the bodies of the KEEP records, given the size of the pass's CARRY records.
 
-        Unless they may be `dated`, the next pass takes this one for the first to meet each tombstone.
+        With `dated`, the first record lists when each pass met its tombstones. Without that list,
+        the next pass assumes that this one was the first to meet them all.
         """
         table = self._table
         start = 0
@@ -186,9 +192,11 @@ def _fired(log: Log, kept: KeptIndex, cut: Point) -> Iterator[Rows]:
 
 
 class _Newest:
-    """Collects the last event of each key, and all events that have none.
+    """Collects the last event of each key, and all events that have no key.
 
-    A digest costs more than all else that is done per event, so only a key's last event gets one.
+    Keys are held as digests to limit memory. Computing one costs more than all other work per
+    event, so recent keys are first compared as they are, and only each key's last event gets a
+    digest.
     """
 
     def __init__(self) -> None:
@@ -206,7 +214,8 @@ class _Newest:
             table = _table(rows.part(at, at + batch.count), batch)
             at = at + batch.count
             key_len = np.asarray(batch.key_len)
-            # Not erased events, copies of dead letters for one group, or events that were lost.
+            # Leave out erased events, copies of dead letters for one group, and events that were
+            # lost.
             is_wanted = (np.asarray(batch.flags) & TARGETED == 0) & (published_ms != 0)
             if len(keyless := table[is_wanted & (key_len == 0)]):
                 self._tables.append(keyless)
@@ -227,6 +236,7 @@ class _Newest:
         return _latest(self._tables)
 
     def _digest(self) -> None:
+        """Replace the recent rows with one row per key, identified by the key's digest."""
         table = np.concatenate(self._plain)[np.fromiter(self._last.values(), np.int64)]
         digests = b"".join([hashlib.blake2b(key, digest_size=16).digest() for key in self._last])
         table["high"], table["low"] = np.frombuffer(digests, "<u8").reshape(-1, 2).T

@@ -33,7 +33,7 @@ class CarryProposal:
     cluster has feature level 2, which adds the state "cancelled".
     """
 
-    #: The next pass can retry; nothing is deleted until then.
+    #: This may be refused under load. Nothing is deleted then, and the next pass tries again.
     sheddable = True
     exclusive = True
     acks = Acks.QUORUM

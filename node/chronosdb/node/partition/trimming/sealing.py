@@ -18,7 +18,7 @@ _SPAN_MAX_MS: Final = 24 * _HOUR_MS
 #: Even without a limit, a segment of this size is sealed after an hour. A limit that is set later,
 #: to free a full disk, then finds old segments to delete.
 _LARGE_BYTES: Final = 8 * 1024 * 1024
-#: Written by retention itself or by a start, so deleting them would gain nothing.
+#: Records that retention itself or a start writes. Deleting only those would gain nothing.
 _RESTATED: Final = frozenset(
     {Kind.SEAL, Kind.GROUPS, Kind.RECEIVED, Kind.EPOCH, Kind.KEEP, Kind.PRODUCERS, Kind.CLOCK}
 )

@@ -66,7 +66,7 @@ _GROWTH_BYTES: Final = 16 * 1024 * 1024
 _WINDOW_SLACK_MS: Final = 2000
 #: The most that one source takes in a RECEIVED record.
 _SERIAL_BYTES: Final = 64
-#: The same for a producer in a PRODUCERS record.
+#: The most that one producer takes in a PRODUCERS record.
 _PRODUCER_BYTES: Final = 96
 _END: Final = object()
 
@@ -140,11 +140,12 @@ class LogTrimmer:
         self._stopping = False
         #: Whether the settings have changed since the running pass began.
         self._outdated = False
-        #: Per pass: its end LSN, the mean event size, and the carried offsets still pending.
+        #: For each pass whose copies are still in the log: their end LSN, their mean size, and the
+        #: offsets of those that are still pending.
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
         #: Whether the cluster has feature level 2, as of the running pass.
         self._upgraded = False
-        #: The same for level 3.
+        #: Whether it has feature level 3, at which KEEP records date their tombstones.
         self._dated = False
         self._stamp_ms = 0
         #: Up to here, the open segment holds only restated live state.
@@ -258,7 +259,7 @@ class LogTrimmer:
         return {
             name: nbytes
             for name, low in cursors.items()
-            if (nbytes := sum(one.nbytes for one in expired if one.end.position > low))
+            if (nbytes := sum(segment.nbytes for segment in expired if segment.end.position > low))
         }
 
     def window_bytes(self, now_ms: int) -> int:
@@ -300,6 +301,10 @@ class LogTrimmer:
         return min(self._cursors().values(), default=2**63 - 1)
 
     async def _must_seal(self, now_ms: int) -> bool:
+        """Tell whether the open segment should be sealed now, so that a later pass can delete it.
+
+        It should if it is old or large, and holds more than the copies from an earlier pass.
+        """
         last = self._log.segments()[-1]
         limits = self.limits
         log_ms = now_ms + self._state.times.offset_ms
@@ -327,9 +332,11 @@ class LogTrimmer:
         return False
 
     def _window_lsn(self, now_ms: int) -> int:
+        """Return the LSN from which the dedup window needs the log."""
         return self._state.window_at(now_ms, self._window_ms + _WINDOW_SLACK_MS).lsn
 
     def _deletable(self, now_ms: int) -> Sequence[SegmentInfo]:
+        """Return the expired segments that no group, open transaction or unrelayed effect needs."""
         required_group = self.limits.required_group
         if required_group is not None and required_group not in self._state.groups:
             return ()
@@ -337,9 +344,13 @@ class LogTrimmer:
         expired = self._expired(now_ms, self._settled())
         if held := self._state.producers.first_lsns().values():
             held_lsn = min(held)
-            expired = [one for one in expired if one.end.lsn <= held_lsn]
+            expired = [segment for segment in expired if segment.end.lsn <= held_lsn]
         unrelayed = self._state.outbox.oldest
-        return [one for one in expired if unrelayed is None or one.end.lsn < unrelayed.end_lsn]
+        return [
+            segment
+            for segment in expired
+            if unrelayed is None or segment.end.lsn < unrelayed.end_lsn
+        ]
 
     def _expired(self, now_ms: int, position: int) -> Sequence[SegmentInfo]:
         """Return the oldest segments that retention may delete.
@@ -369,6 +380,7 @@ class LogTrimmer:
         return int(sum(each * len(offsets) for _, each, offsets in self._carried))
 
     async def _trim(self, deletable: Sequence[SegmentInfo], now_ms: int) -> None:
+        """Delete the `deletable` segments, in the steps that the module's docstring lists."""
         cut = deletable[-1].end
         if self._upgraded:
             await read_retrying(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
@@ -410,7 +422,11 @@ class LogTrimmer:
         )
 
     async def _carry_and_keep(self, prefix: Prefix, cut: Point, now_ms: int) -> int:
-        """Copy the events that are still needed, and restate the positions of a compaction's."""
+        """Copy the events that are still needed, and return how many those are.
+
+        A compaction also writes the survivors' positions in KEEP records. If the topic is no longer
+        compacted, one last KEEP record says so.
+        """
         state = self._state
         survivors = None
         if self.limits.compacts:
@@ -443,6 +459,7 @@ class LogTrimmer:
             await self._write(partial(rewrite_producers, some))
 
     def _check_settings(self) -> None:
+        """Abort the pass with Conflict if the topic's settings have changed since it began."""
         if self._outdated:
             raise Conflict("the topic's settings have changed during this retention pass")
 

@@ -68,8 +68,9 @@ class DedupIndex(View):
     ) -> None:
         """Create an empty index.
 
-        Given filter sizes, `reserve` says how many may be in memory. Given an offset, `is_stored`
-        says whether the log still holds that event.
+        `pending` returns the offsets of the pending events. `reserve` takes the sizes of the Bloom
+        filters, and returns how many of them may be in memory. `is_stored` tells whether the log
+        still holds the event at an offset.
         """
         self.endings = Endings(store.namespaced(_ENDINGS))
         self._is_stored = is_stored
@@ -181,11 +182,16 @@ class DedupIndex(View):
         self._writing = {}
 
     def _retained(self, start: int) -> Retained:
+        """Return the events whose ids are kept: all from `start` on, and pending or recent ones."""
         older = self.endings.below(start)
         older.add_all(self._pending().between(0, start))
         return Retained(start, older)
 
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the running checkpoint's rows: new and merged tables, then the catalog.
+
+        This runs in the checkpoint's thread.
+        """
         catalog, retained, _ = self._next
         parts = [self._take_legacy(catalog)]
         ids = iter(self._writing)
@@ -197,7 +203,7 @@ class DedupIndex(View):
         yield _TABLES, msgspec.msgpack.encode(catalog)
 
     def _take_legacy(self, catalog: Catalog) -> Entries:
-        """Return the next ids that have their own rows."""
+        """Return the next batch of ids in version 0.1.0's format, to move them into a table."""
         rows: dict[bytes, bytes] = {}
         if catalog.legacy is not None:
             _, start = catalog.legacy
@@ -206,7 +212,7 @@ class DedupIndex(View):
         return entries_of(rows, (int.from_bytes(raw, "little") for raw in rows.values()))
 
     def _newest(self, ids: Sequence[bytes]) -> dict[bytes, int]:
-        """Return the latest offset of each id that is known."""
+        """Return the latest offset of each id that the index holds, in memory or in its tables."""
         lowest = min(ids) if ids else b""
         found = self._find_saved(ids) if lowest <= self._saved.catalog.highest_id else {}
         if lowest <= self._highest_unsaved:
@@ -216,6 +222,7 @@ class DedupIndex(View):
         return found
 
     def _find_saved(self, ids: Sequence[bytes]) -> dict[bytes, int]:
+        """Look up ids in the saved tables, and leave out those that have expired."""
         catalog, retained, filters = self._saved
         if len(ids) <= _SEARCH_BATCH:
             found = search(self._tables, filters.items(), ids)
@@ -232,6 +239,7 @@ class DedupIndex(View):
         return found and {i: offset for i, offset in found.items() if retained.has(offset)}
 
     def _inside(self, offset: int | None) -> int | None:
+        """Return `offset` if the id of its event is still known, and otherwise None."""
         if offset is None or self.is_reserved(offset):
             return offset
         return offset if offset in self.endings and self._is_stored(offset) else None

@@ -15,7 +15,7 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.wal import Log
 
-#: Events passed per checkpoint beyond the number added since the last.
+#: One checkpoint expires at most this many events more than were added since the last one.
 _BACKLOG: Final = 1 << 18
 
 

@@ -33,7 +33,10 @@ class DedupMemory:
         return len(totals)
 
     def must_save(self, log_id: bytes, unsaved: int) -> bool:
-        """Record a partition's number of unsaved ids, and tell whether it should save them now."""
+        """Record a partition's number of unsaved ids, and tell whether it should save them now.
+
+        It should if the node as a whole has too many, and this partition has at least the average.
+        """
         if unsaved < _UNSAVED_MIN:
             self._unsaved.pop(log_id, None)
             return False

@@ -1,8 +1,9 @@
 """Exact counters of a partition's pending events per minute and per day of due time.
 
-Applying a record only copies its columns to a journal. A checkpoint folds the journal into pages of
-counters in the store, and a reader adds the journal to the few pages that it needs. Both run in a
-worker thread, and neither depends on the number of pending events.
+Applying a record only copies its columns to a list of changes in memory, called a *journal* here;
+that is not the commit journal. A checkpoint folds the journal into pages of counters in the store,
+and a reader adds the journal to the few pages that it needs. Both run in a worker thread, and
+neither depends on the number of pending events.
 
 CANCEL and MOVE records do not say when their events were due. A checkpoint therefore also saves the
 due minute of each new event that is still pending, in blocks of consecutive offsets.
@@ -73,10 +74,12 @@ def _merged(journals: Sequence[_Journal]) -> _Journal:
 
 def _undated_times(store: KeyValue, journals: Sequence[_Journal]) -> Int64s:
     """Look up the due times of the events that were removed without one, and sort them."""
-    undated = np.sort(np.concatenate([_column(one.undated) for one in journals]))
+    undated = np.sort(np.concatenate([_column(journal.undated) for journal in journals]))
     if not undated.size:
         return undated
-    times = [_column(one.new_ms)[np.isin(_column(one.new), undated)] for one in journals]
+    times = [
+        _column(journal.new_ms)[np.isin(_column(journal.new), undated)] for journal in journals
+    ]
     for number, span in _spans(undated):
         block = _load(store, _BLOCKS, number)
         times.append(block.due_ms[_is_in(block.offsets, undated[span])] * MINUTE_MS)
@@ -88,7 +91,8 @@ class CountReader:
     """A snapshot of the counters, for a worker thread to read."""
 
     store: KeyValue
-    #: The changes that the store lacks, by the checkpoint that it may turn out to hold.
+    #: The changes that the store lacks, for each checkpoint stamp that it may have when it is read.
+    #: There are two if a checkpoint was running at the time of the snapshot.
     journals: dict[bytes | None, list[_Journal]]
 
     def count(self, axes: Sequence[range]) -> Int64s | None:
@@ -111,6 +115,7 @@ class CountReader:
         return np.concatenate(counts) if self.store.get(_STAMP) == stamp else None
 
     def _running_totals(self, edges_ms: Int64s) -> Int64s:
+        """Return a running total of the stored counters at each edge. Only differences matter."""
         unit_ms = MINUTE_MS if (edges_ms % DAY_MS).any() else DAY_MS
         edges = edges_ms // unit_ms
         numbers = range(max(edges[0], 0) // _SPAN, edges[-1] // _SPAN + 1)
@@ -219,6 +224,7 @@ def _changed_rows(
 
 
 def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the counter pages that a journal changes, at both resolutions."""
     removed_ms = _sorted_times([_column(journal.removed_ms), _undated_times(store, [journal])])
     for unit_ms, prefix in _PAGES.items():
         added = journal.added // unit_ms
@@ -239,6 +245,7 @@ def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, 
 def _changed_blocks(
     store: KeyValue, journal: _Journal, pending: PendingSet
 ) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the blocks of due minutes that gain events, or that have no pending ones left."""
     removed = np.sort(_column(journal.removed + journal.undated))
     for number, _ in _spans(removed):
         if not pending.between(number * _SPAN, (number + 1) * _SPAN):

@@ -45,6 +45,7 @@ class Endings:
         self._rewind()
 
     def _rewind(self) -> None:
+        """Forget which saved spans the window has passed, so that `slide` checks them again."""
         #: The saved spans that the window has passed: their offsets and their LSNs.
         self._passed = PendingSet()
         self._passed_lsns: list[int] = []
@@ -78,7 +79,10 @@ class Endings:
         return offsets
 
     def slide(self, window_lsn: int) -> None:
-        """Leave out the endings below `window_lsn`. Until a checkpoint, it may move back again."""
+        """Move the start of the window to `window_lsn`, and hide the endings before it.
+
+        They are deleted only by the next checkpoint. Until then, the window may move back again.
+        """
         self._window_lsn = window_lsn
         if self._passed_lsns and self._passed_lsns[-1] >= window_lsn:
             self._rewind()
@@ -108,6 +112,7 @@ class Endings:
         return [*puts, (_UNION_KEY, self._saved.to_bytes())], deletes
 
     def _inside(self) -> list[_Span]:
+        """Return the unsaved spans that the window has not passed."""
         return [span for span in self._fresh if span.last_lsn >= self._window_lsn]
 
 

@@ -34,7 +34,7 @@ class EpochHistory:
     def __init__(self, epoch_starts: Iterable[tuple[int, int]] = ()) -> None:
         #: Invariant: epochs and lsns ascend strictly.
         self.epoch_starts = [EpochStart(*start) for start in epoch_starts]
-        #: By epoch; known for the newest ones.
+        #: The `fingerprint` of each epoch's first record. It is known only for the newest epochs.
         self.fingerprints: dict[int, int] = {}
 
     @property

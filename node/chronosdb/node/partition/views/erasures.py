@@ -97,7 +97,11 @@ class Erasures(View):
         return (_decode_job(raw) for _, raw in rows)
 
     def save_removed(self, lsn: int, start_lsn: int) -> None:
-        """Store `lsn` for `removed`; the log starts at `start_lsn`. Does blocking I/O."""
+        """Store that the erasures up to `lsn` are finished. Does blocking I/O.
+
+        Their jobs are deleted only below `start_lsn`, the start of the log, because `redo` may need
+        the others. Call `removed` afterwards, on the event loop.
+        """
         self._store.write([(_REMOVED, lsn.to_bytes(8))])
         self._store.delete_range(_JOBS, _job_key(min(lsn, start_lsn)))
 

@@ -119,9 +119,9 @@ class Groups(dict[str, GroupState], View):
 
     def restore(self, written: Iterable[GroupSnapshot]) -> None:
         """Add the groups of a GROUPS record that are missing."""
-        for one in written:
-            if one.retries.group not in self:
-                self[one.retries.group] = GroupState.of(one)
+        for snapshot in written:
+            if snapshot.retries.group not in self:
+                self[snapshot.retries.group] = GroupState.of(snapshot)
 
     def clear(self) -> None:
         super().clear()

@@ -96,7 +96,7 @@ class Catalog(msgspec.Struct, array_like=True):
         left = ((table, page + _DELETE_PAGES) for table, page in self.obsolete)
         self.obsolete = [(table, page) for table, page in left if page < table.pages]
         self._plan(retained)
-        # Faster than ids arrive, so that a merge ends before the next of its size begins.
+        # Merge faster than ids arrive, so that a merge ends before the next of its size begins.
         pages = 2 + len(new) // (id_table.PAGE_BLOCKS * id_table.BLOCK_ENTRIES)
         for merge in list(self.merges):
             yield from self._continue(store, merge, pages, retained)
@@ -123,6 +123,7 @@ class Catalog(msgspec.Struct, array_like=True):
         self.tables = [table for tables in tiers.values() for table in tables]
 
     def _begin(self, inputs: list[Table], retained: Retained) -> None:
+        """Begin to merge some tables into a new one, which is sized for their unexpired ids."""
         needed = _blocks_for(sum(map(retained.at_most, inputs)))
         # Shrinking in steps limits the input that is read for one page of output.
         blocks = max(needed, sum(table.blocks for table in inputs) // _FAN_IN)
@@ -131,6 +132,7 @@ class Catalog(msgspec.Struct, array_like=True):
     def _continue(
         self, store: KeyValue, merge: Merge, pages: int, retained: Retained
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a merge's next `pages` pages. After the last, retire its inputs."""
         start, merge.page = merge.page, min(merge.output.pages, merge.page + pages)
         for page in range(start, merge.page):
             parts = [table.read_overlap(store, merge.output, page) for table in merge.inputs]

@@ -54,7 +54,7 @@ class _Generation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Catalog(msgspec.Struct, frozen=True, array_like=True):
-    """What the store holds: `runs` runs, with the entries of all records below `saved_lsn`."""
+    """The saved part of the index: `runs` runs, with the entries of all records below `saved_lsn`."""
 
     runs: int = 0
     saved_lsn: int = 0
@@ -75,7 +75,7 @@ _decode_progress: Final = msgspec.msgpack.Decoder(_Progress).decode
 
 
 class Stretch(NamedTuple):
-    """The entries of the records before `stop_lsn` that were not read before."""
+    """The entries of the newly read part of the log, which ends at `stop_lsn`."""
 
     entries: Entries
     stop_lsn: int
@@ -112,7 +112,10 @@ class KeyIndex(View):
     @property
     def has_garbage(self) -> bool:
         """Whether retention has deleted all records of a generation."""
-        return any(one.stop_lsn <= self._log.start_lsn for one in self._catalog.generations[:1])
+        return any(
+            generation.stop_lsn <= self._log.start_lsn
+            for generation in self._catalog.generations[:1]
+        )
 
     def note(self, start_lsn: int, stop_lsn: int) -> None:
         """Note that the record between these LSNs, which is being applied, holds keys."""
@@ -161,16 +164,19 @@ class KeyIndex(View):
         return Stretch(found.entries(), reached_lsn)
 
     def add(self, stretch: Stretch) -> None:
-        """Keep in memory what `read` has returned."""
+        """Keep the result of `read` in memory, where it can be searched until it is written."""
         self._unsaved.append(stretch.entries)
         self.read_lsn = stretch.stop_lsn
 
     def write(self) -> Catalog:
-        """Store the entries that are in memory, for `written`. Does blocking I/O."""
+        """Store the entries that are in memory as a new run. Does blocking I/O.
+
+        Generations whose records retention has deleted are removed. Pass the result to `written`.
+        """
         before = self._catalog
         start_lsn = self._log.start_lsn
         entries = np.concatenate([np.empty(0, _ENTRY), *self._unsaved])
-        kept = [one for one in before.generations if one.stop_lsn > start_lsn]
+        kept = [generation for generation in before.generations if generation.stop_lsn > start_lsn]
         last = _Generation(before.runs, max(self.saved_lsn, start_lsn), 0, 0)
         if kept and kept[-1].entries < _GENERATION_ENTRIES and kept[-1].start_lsn >= start_lsn:
             last = kept.pop()
@@ -211,9 +217,10 @@ class KeyIndex(View):
         return _first(Due(due_ms, offsets), first_offset, limit)
 
     def _near(self, hashed: int) -> Iterator[Entries]:
+        """Yield the stored entries of a hash's bucket by generation, and then all unsaved entries."""
         bucket = hashed >> _BUCKET_SHIFT
-        for one in self._catalog.generations:
-            ends = (_row_key(one.first_run, at, 0) for at in (bucket, bucket + 1))
+        for generation in self._catalog.generations:
+            ends = (_row_key(generation.first_run, at, 0) for at in (bucket, bucket + 1))
             yield np.frombuffer(b"".join([raw for _, raw in self._store.scan(*ends)]), _ENTRY)
         if len(self._unsaved) > 1:
             self._unsaved = [np.concatenate(self._unsaved)]

@@ -132,6 +132,7 @@ class Outbox(View):
                 queue.append((serial, without_keys(entry, {erasure.copies})))
 
     def _remove(self, target: LogName, last: Serial) -> None:
+        """Drop a target's entries up to the serial `last`, which the target has confirmed."""
         queue = self.queues.get(target)
         while queue and queue[0][0] <= last:
             self._count(queue.popleft()[1], -1)

@@ -31,7 +31,8 @@ _ROWS: Final = b"row:"
 _KEY: Final = struct.Struct(">QB")
 #: The run's first position, and the LSN of its record.
 _VALUE: Final = struct.Struct("<qq")
-#: A lower tag is a `SettleReason`. The first attempts have a tag each, and later ones take turns.
+#: Tags from this on are failures, and lower ones are a `SettleReason`. The first `FAILURES_KEPT`
+#: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
 _FAILURE_TAG: Final = 16
 
 
@@ -136,7 +137,7 @@ class Outcomes(View):
                 at = end
 
     def start_of(self, group: str) -> int:
-        """Return the position at which a group began, or 0 if that one is no longer stored."""
+        """Return the position at which a group began, or 0 if its GROUP record is deleted."""
         return self._created_at.get(group, (0, 0))[1]
 
     def marks(self, start: int, stop: int, *, of_all: bool = False) -> list[Mark]:

@@ -131,6 +131,7 @@ class Producers(View):
                 self.open[key] = producer
 
     def _hold(self, record: Record, start_lsn: int) -> None:
+        """Add the entries of a HOLD record to their open transaction."""
         key, entries = producer_records.read_hold(record)
         held = self.held.setdefault(key, Held())
         nbytes = sum(map(size_in_memory, entries))
@@ -141,6 +142,7 @@ class Producers(View):
         self.nbytes += nbytes
 
     def _release(self, key: bytes, held: Held, record: Record) -> None:
+        """Move the entries of a transaction to the outbox, because `record` commits it."""
         entries = enumerate(held.entries)
         numbered = [(Serial(record.ts_ms, record.next_lsn, i), entry) for i, entry in entries]
         last = {entry.target: serial for serial, entry in numbered}

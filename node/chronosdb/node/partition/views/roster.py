@@ -18,7 +18,10 @@ PULLERS: Final = 1
 
 @dataclass(slots=True)
 class Roster:
-    """Invariant: a member is sent events only while it has an entry, and there is no `handover`."""
+    """The entries of the members that may hold leases; see `delivering/grace.py`.
+
+    Invariant: a member is sent events only while it has an entry, and there is no `handover`.
+    """
 
     entries: set[int] = field(default_factory=set)
     handover: Handover | None = None
