@@ -157,7 +157,7 @@ class Sender:
                 self.wake(follower)
 
     def _end_trail(self) -> None:
-        """At the end of a period, send to the trailing followers or let them wait another period."""
+        """At the end of a period, send to the trailing followers or wait for another."""
         self._trail_periods += 1
         is_early = self._trail_periods < min(len(self._senders) // 2, _TRAIL_PERIODS_MAX)
         if is_early and not any(follower.could_end_a_commit for follower in self._trailing):
@@ -250,7 +250,7 @@ class Sender:
         return gathered
 
     def _begun(self, followers: Sequence[FollowerProgress], begun: BeginResponse | None) -> None:
-        """Pass each follower its answer to a `begin` request. None means that the request failed."""
+        """Pass each follower its answer to a `begin` request. None means that it failed."""
         if begun is None or len(begun.answers) != len(followers):
             for follower in followers:
                 follower.failed()
@@ -261,7 +261,7 @@ class Sender:
         self._release(followers)
 
     async def _read_and_append(self, followers: Sequence[FollowerProgress]) -> None:
-        """Read in a thread the records of followers that are far behind, and then send the request."""
+        """Read in a thread the records of followers that are far behind, then send the request."""
         for follower in followers:
             if follower.must_read_ahead:
                 try:

@@ -51,7 +51,7 @@ class _Line:
     waiting: dict[trio.Event, None] = field(default_factory=dict)
 
     def has_room(self, used: int) -> bool:
-        """Tell whether another response fits, counting the memory set aside for those being built."""
+        """Tell whether another response fits, counting those that are being built."""
         return used + len(self.building) * _RESPONSE_BYTES < self.limit
 
 

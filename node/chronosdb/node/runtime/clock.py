@@ -81,7 +81,7 @@ class Clock:
         self._watched = False
 
     def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
-        """Start checking the system clock for steps. `saved` is the state from the node's last run."""
+        """Start checking the system clock for steps. `saved` is the state from the last run."""
         if self._steady_ns is None:
             trio_s = trio.lowlevel.current_clock().current_time
             self._steady_ns = lambda: round(trio_s() * 1e6) * 1000

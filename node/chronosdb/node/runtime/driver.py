@@ -109,7 +109,7 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
 
     @override
     def before_io_wait(self, timeout: float) -> None:
-        """Run rounds until trio has work. Then collect garbage if due, and wake the due sleepers."""
+        """Run rounds until trio has work. Then collect garbage and wake sleepers, if due."""
         try:
             self._run_rounds()
         except Exception as error:

@@ -54,7 +54,7 @@ class Threads(Protocol):
         ...
 
     def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
-        """Run `write` in a thread, and then call `done` on the event loop. One commit runs at a time.
+        """Run `write` in a thread, one at a time, and then call `done` on the event loop.
 
         With `block`, the event loop waits a few milliseconds for the thread. If the write ends
         within that time, `done` is called before this returns.

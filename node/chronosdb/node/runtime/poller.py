@@ -28,7 +28,7 @@ Defer: TypeAlias = Callable[[Callable[[], None]], None]
 
 @final
 class _Watch:
-    """A descriptor's callback, and the means to resume the watching task when the callback is done."""
+    """A descriptor's callback, and the signal that resumes the watching task afterwards."""
 
     def __init__(self, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         self.on_readable = on_readable
@@ -39,7 +39,7 @@ class _Watch:
 
 @final
 class _Selector:
-    """Stands in for epoll on systems that lack it, using kqueue or the like. Level-triggered only."""
+    """Stands in for epoll on other systems, using kqueue or the like. Level-triggered only."""
 
     def __init__(self) -> None:
         self._selector = selector = selectors.DefaultSelector()

@@ -99,7 +99,7 @@ class WorkerThreads:
             self._slots.release()
 
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Like `run`, but without waiting for the limit on threads. Only a few tasks may use this."""
+        """Like `run`, but beyond the limit on threads. Only a few tasks may use this."""
         return await self._run(function, args)
 
     def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:

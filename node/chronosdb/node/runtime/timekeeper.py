@@ -118,7 +118,7 @@ class Timekeeper:
 
     @property
     def incredible_ms(self) -> int:
-        """How far the node's time has jumped forward since the start, if over 90 days; otherwise 0."""
+        """How far the node's time has jumped forward since the start, if over 90 days, or 0."""
         ahead_ms = self.offset_ms - self._first_offset_ms
         return ahead_ms if ahead_ms > CREDIBLE_STEP_MS else 0
 
@@ -189,7 +189,7 @@ class Timekeeper:
         voters: Collection[str],
         node_time: Vote | None = None,
     ) -> None:
-        """Record a voter's system clock and node time, which we requested at steady time `asked_ms`.
+        """Record a voter's system clock and node time, requested at steady time `asked_ms`.
 
         A vote that was requested before our last step is ignored. `voters` names all current
         voters, and the votes of any others are dropped.

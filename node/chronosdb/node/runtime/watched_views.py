@@ -43,7 +43,7 @@ class _Write:
         return sorted(self.prefix + key for key in self.keys)
 
     def touches(self, low: bytes, high: bytes) -> bool:
-        """Tell whether this write may have changed a key in [low, high). Both include their prefix."""
+        """Tell whether this write may have changed a key in [low, high). Both are full keys."""
         if self.start is not None:
             return self.prefix + self.start < high and low < _end(self.prefix, self.stop)
         at = bisect_left(self._sorted, low)
@@ -166,7 +166,7 @@ class WatchedViews:
                 self._store.close()
 
     def _kept(self, reads: KeptReads) -> _Kept:
-        """Return the rows kept from this namespace, without those written since the last attempt."""
+        """Return the rows kept from this namespace, except any written since the last attempt."""
         kept: _Kept | None = reads.get(self)
         if kept is None:
             kept = reads[self] = _Kept(self._database.last_write, reads.attempts)

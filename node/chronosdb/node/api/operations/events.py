@@ -91,7 +91,7 @@ class EventOperations(BaseSession):
         acks: int | None = None,
         partitions: int = 0,
     ) -> events.PublishResult:
-        """Like `replace`, but the events and their later replacements are due within `max_wait_ms`."""
+        """Like `replace`, but the events and any replacements are due within `max_wait_ms`."""
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse(m.Debounce(NO_REQUEST, *fields, max_wait_ms))
 
@@ -144,7 +144,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
         waited_ms: int | None = None,
     ) -> m.Published:
-        """Like `keep_pending`, but a fired event that no group has started also counts as pending."""
+        """Like `keep_pending`, but a fired event that no group has started counts as pending."""
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse_unstarted(m.KeepUnstarted(NO_REQUEST, *fields, waited_ms))
 

@@ -100,6 +100,7 @@ class Builder:
         return record.end.offset - published, record
 
     def _add(self, step: list[Record]) -> None:
+        """Collect the events and reschedules of some consecutive log records."""
         step = list(records.flatten(step))
         if published := [record for record in step if record.kind == Kind.PUBLISH]:
             self._add_published(published)
@@ -113,13 +114,14 @@ class Builder:
                 self._add_rows(page, due, [carry.count], [record.next_lsn])
 
     def _add_published(self, published: list[Record]) -> None:
+        """Collect the events of PUBLISH records, as one batch unless that would be too large."""
         stored = [Stored(records.read_batch(r), r.offset, r.ts_ms) for r in published]
-        counts = [one.batch.count for one in stored]
+        counts = [decoded.batch.count for decoded in stored]
         if len(stored) > 1 and sum(counts) > MAX_BATCH_EVENTS:
             self._add_published(published[:-1])
             self._add_published(published[-1:])
             return
-        page = page_of([Slice(one, 0, one.batch.count) for one in stored])
+        page = page_of([Slice(decoded, 0, decoded.batch.count) for decoded in stored])
         offsets = np.arange(stored[0].start, stored[-1].stop)
         due = Due(np.frombuffer(page.batch.due, np.int64), offsets)
         self._add_rows(page, due, counts, [record.next_lsn for record in published])
@@ -143,6 +145,7 @@ class Builder:
         self._records += len(counts)
 
     def _write(self, file: File, rows: Rows, first_offset: int, last: Record) -> Iterator[None]:
+        """Sort the events by due time, and write and sync the file, yielding between steps."""
         named = fields(rows.entries)
         # An event may have been carried twice.
         offsets, by_offset = np.unique(named["offset"], return_index=True)

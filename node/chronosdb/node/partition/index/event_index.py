@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 #: A file covers about this much of the log at most. Its builder holds that in memory.
 _FILE_BYTES: Final = 16 * 1024 * 1024
 FILE_EVENTS: Final = 65_536
-#: A tail shorter than this fraction of a file is not indexed.
+#: The end of the log is not indexed while it is shorter than `file_bytes` / `_TAIL_FRACTION`.
 _TAIL_FRACTION: Final = 16
 #: Up to this many events are located one by one.
 _FEW: Final = 32
@@ -126,7 +126,7 @@ class EventIndex:
                 yield holder, order[start:stop]
 
     def _locate_few(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
-        """Do the same for events that were not carried, at a cost independent of the log's size."""
+        """Like `locate`, for a few events that were not carried. This does not visit every file."""
         groups: dict[IndexFile | None, list[int]] = {}
         for i, offset in enumerate(offsets.tolist()):
             file = self.file_with(offset)

@@ -67,7 +67,7 @@ class Header(NamedTuple):
 
     start_lsn: int
     stop_lsn: int
-    #: The stretch's last record and the CRC of that record's header, which tie the file to the log.
+    #: The range's last record and the CRC of that record's header, which tie the file to the log.
     last_lsn: int
     last_crc: int
     #: The events of PUBLISH records. Carried events have lower offsets.
@@ -260,11 +260,12 @@ class IndexFile:
         return entries[wanted]
 
     def _single_entries(self, file: File, offsets: Int64s) -> Entries:
+        """Read the index entries of the events at `offsets`, looking up each one's rank."""
         slots = np.array([self._slot(offset) for offset in offsets.tolist()])
         ranks = np.frombuffer(_cells(file, self._ranks_at, RANK_BYTES, slots), "<u4")
         width = WORD_BYTES * self.header.words
         entries = self._verified(_cells(file, self._entries_at, width, ranks.astype(np.int64)))
-        # This is the only check that ranks need.
+        # Ranks have no checksum, because a wrong one leads to an entry with another offset.
         if fields(entries)["offset"].tobytes() != offsets.tobytes():
             raise UnusableIndex(_WRONG_EVENT)
         return entries
@@ -276,6 +277,7 @@ class IndexFile:
         return self.header.events - (self.header.stop_offset - offset)
 
     def _rank(self, file: File, offset: int) -> int:
+        """Read an event's *rank*: the number of its entry, in the file's order of due times."""
         position = self._ranks_at + RANK_BYTES * self._slot(offset)
         return int.from_bytes(_exactly(file, RANK_BYTES, position), "little")
 
@@ -291,6 +293,7 @@ class IndexFile:
         return entries
 
     def _bodies(self, file: File, body_at: Int64s, sizes: Int64s) -> Bodies:
+        """Read bodies: from this file where `body_at` is negative, and otherwise from the log."""
         read_copy = partial(_exactly, file)
         copied = body_at < 0
         if copied.all():

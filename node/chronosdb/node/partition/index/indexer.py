@@ -24,8 +24,8 @@ from chronosdb.wal import LogClosed, OutOfRange, WalError
 
 logger = logging.getLogger(__name__)
 
-#: Indexing starts when the log has not grown for `_QUIET_S`, or after that many such waits: a short
-#: burst of publishes or deliveries has the interpreter to itself.
+#: Indexing starts when the log has not grown for `_QUIET_S`, or after `_WAITS_MAX` such waits. A
+#: short burst of publishes or deliveries thus has the interpreter to itself.
 _QUIET_S: Final = 0.25
 _WAITS_MAX: Final = 20
 #: An indexer that is up to date pauses after each step; one that is behind runs several at a time.
@@ -33,7 +33,8 @@ _PAUSE_S: Final = 0.001
 _URGENT_STEPS: Final = 16
 _BEHIND_FILES: Final = 3
 _RETRY_S: Final = 60.0
-#: Free space, in full files, that building needs, and below which files are deleted.
+#: In units of a full index file: the free space that a build needs, and the free space below which
+#: index files are deleted.
 _BUILD_SPACE: Final = 16
 _EVICT_SPACE: Final = 8
 
@@ -56,7 +57,7 @@ class Chore(Protocol):
     """Other background work on a replica's files, which must not overlap with an index build."""
 
     def due_s(self) -> float:
-        """Return when `run` has work, on trio's clock. `EventIndex.on_change` has it asked again."""
+        """Return when `run` has work, on trio's clock. Asked again after `EventIndex.on_change`."""
 
     async def run(self, building: trio.Lock) -> None:
         """Do the work, and hold `building` for the part that needs much memory or disk space."""
@@ -125,6 +126,7 @@ class Indexer:
         return index.events_lsn == events_lsn
 
     async def _catch_up(self, *, tail: bool) -> None:
+        """Build files until no range lacks one. With `tail`, also index the log's short end."""
         index = self._index
         now_s = trio.current_time()
         goal_lsn = index.events_lsn
@@ -144,6 +146,7 @@ class Indexer:
         index.log.release_files()
 
     async def _try_to_build(self, plan: Plan) -> bool:
+        """Build an index file and start using it. Return False if space is short, or on an error."""
         index = self._index
         free = self._free_bytes()
         if free < _BUILD_SPACE * index.file_bytes:

@@ -48,7 +48,7 @@ _FIELDS: Final = (
 #: Words before the message id, which is padded with zeros to the width of the longest.
 FIXED_WORDS: Final = np.dtype(list(_FIELDS)).itemsize // WORD_BYTES
 _EXPIRY_BYTES: Final = 8
-#: Those of `_FIELDS` that `body_of` needs.
+#: The fields of an entry that `body_of` needs.
 _BODY_FIELDS: Final = struct.Struct("<16xq8xq8xIIHxBI")
 
 

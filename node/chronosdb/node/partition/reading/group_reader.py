@@ -107,7 +107,7 @@ class GroupReader:
         return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
-        """Return the first granted events, as far as the record cache or the prefetcher has them."""
+        """Return the first granted events, as far as they are cached or prefetched."""
         due = self._fetcher.cached.fired([grant[:2] for grant in grants])
         slices = self._prefetcher.slices(due) if len(due.offsets) else []
         return Loaded(due, slices) if slices else None

@@ -66,7 +66,7 @@ class KeyedReader(GroupReader):
         return bool(keys)
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
-        """Return the grants in position order. They are all read by themselves, without a window."""
+        """Return the grants in position order. All are read by themselves, without a window."""
         self._first = grants[0].start
         # A read may stop early. If the last one did so before it reached the first event of the
         # delivery, start at that event this time.

@@ -26,7 +26,7 @@ from chronosdb.wal import KeyValue, Log
 
 #: A run's last offset, and the lsn of its record.
 _KEY: Final = struct.Struct(">QQ")
-#: Its first offset.
+#: The run's first offset.
 _VALUE: Final = struct.Struct("<Q")
 
 
@@ -116,7 +116,8 @@ class CarryIndex(View):
                 break
             if lsn >= start_lsn:
                 found.add_range(_VALUE.unpack(value)[0], last + 1)
-                # Runs may overlap, so their number is only a bound of the offsets'.
+                # Stop the scan early once enough offsets are found. Runs may overlap, so count the
+                # offsets, and not only the rows.
                 if (rows := rows + 1) % count == 0 and len(found.between(start, last + 1)) >= count:
                     limit = min(limit, last + EVENTS_MAX)
         return np.array([at for at in found.following(start, count) if at < stop], np.int64)

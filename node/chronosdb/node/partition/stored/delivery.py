@@ -62,7 +62,10 @@ def deliveries(
     since_ms: int = 0,
     expiry: ExpiryFilter,
 ) -> Iterable[Delivery]:
-    """Lazily build delivery frames for the loaded events that have not expired."""
+    """Lazily build delivery frames for the loaded events that pass the `expiry` filter.
+
+    A few plain events, which is the usual delivery, take a fast path without numpy.
+    """
     head = subscription, partition
     if (events := _few_plain_events(loaded.slices)) is None:
         return _deliveries(loaded, grants, head, (sent_ms, lease_ms, since_ms), expiry)
@@ -112,6 +115,7 @@ def _deliveries(
     times_ms: tuple[int, int, int],
     expiry: ExpiryFilter,
 ) -> Iterator[Delivery]:
+    """Build frames for any number of events. This is the general path of `deliveries`."""
     (subscription, partition) = head
     (sent_ms, lease_ms, since_ms) = times_ms
     positions = positions_of(grants)

@@ -44,7 +44,7 @@ def hide_in_pages(erased: PendingSet, offsets: Int64s, pages: Iterable[Page]) ->
 
 
 def hide_in_slices(erased: PendingSet, offsets: Int64s, slices: Iterable[Slice]) -> list[Slice]:
-    """Do the same for ranges of events."""
+    """Like `hide_in_pages`, for ranges of events."""
     shown = []
     at = 0
     for piece in slices:
@@ -59,6 +59,7 @@ def hide_in_slices(erased: PendingSet, offsets: Int64s, slices: Iterable[Slice])
 
 
 def _emptied(batch: EventBatch, rows: set[int]) -> EventBatch:
+    """Copy a batch, leaving out the headers and payloads of the events at `rows`."""
     events = []
     for i in range(batch.count):
         event = Row(batch.message_id(i), batch.due[i], batch.key(i) or b"", b"", b"", ERASED)

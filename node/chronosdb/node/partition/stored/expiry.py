@@ -41,6 +41,7 @@ class ExpiryFilter:
         self.done = at
 
     def _cut(self, at: int, whole: Slice, now_ms: int) -> Iterator[tuple[int, Slice]]:
+        """Yield the parts of a range between its expired events, and note those in `expired`."""
         start = whole.start
         for i in range(whole.start, whole.stop):
             expires_ms = whole.stored.batch.expires(i)

@@ -1,8 +1,9 @@
-"""Finds the FIRE record of an event, which no index maps offsets to.
+"""Finds the FIRE record of an event by searching the log, because no index leads to it.
 
-An event fires in the first write group after it is both stored and due, so its record is normally the
-first one from that time on. A burst of events takes several records, in (due time, offset) order,
-and is bisected. Only an event that was moved into the past needs a scan, from there to the move.
+An event fires in the first write group after it is both stored and due, so its record is normally
+the first one from that time on. A burst of events takes several records, in (due time, offset)
+order, and is bisected. Only an event that was moved into the past needs a scan, from there to the
+move.
 """
 
 from __future__ import annotations
@@ -50,6 +51,10 @@ def search(
 
 
 def _bisect(log: Log, low: int, high: int, offset: int, due_ms: int) -> Firing | None:
+    """Search the FIRE records of the positions `[low, high)`, assuming that they are in due order.
+
+    The steps start small and double, because the event is usually near `low`.
+    """
     step = 0
     while low < high:
         record = log.at_position(min(low + step, (low + high) // 2))
@@ -58,13 +63,16 @@ def _bisect(log: Log, low: int, high: int, offset: int, due_ms: int) -> Firing |
         due = records.read_due(record)
         if (due.due_ms.item(0), due.offsets.item(0)) > (due_ms, offset):
             high = record.position
-        else:  # Or it is later, and holds an event that was published overdue. The scan covers that.
+        # The event is normally after this record. It can be before it, if this record begins with
+        # an event that was published overdue. `_scan` covers that case.
+        else:
             low = record.end.position
             step = 2 * step + record.positions
     return None
 
 
 def _scan(log: Log, lsn: int, offset: int, end: int) -> Iterator[Firing | None]:
+    """Search all records from `lsn` on, below position `end`. Yields None between steps."""
     pause_lsn = lsn + _SCAN_STEP_BYTES
     for record in log.scan(lsn):
         if record.position >= end:

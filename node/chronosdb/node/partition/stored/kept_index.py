@@ -42,7 +42,7 @@ _decode: Final = msgspec.msgpack.Decoder(_Saved).decode
 
 
 class KeptIndex(View):
-    """The positions below `end` that exist. It is false unless the partition was compacted."""
+    """The positions below `end` that compaction has kept. False if there was no compaction."""
 
     def __init__(self, store: KeyValue, log: Log) -> None:
         self._store = store
@@ -137,7 +137,10 @@ class KeptIndex(View):
         return rows.positions.item(row), rows.fired_ms.item(row)
 
     def gaps(self, position: int, count: int) -> tuple[list[tuple[int, int]], int]:
-        """List the missing positions from `position` up to `count` kept ones later, and that end."""
+        """Return the ranges of removed positions from `position` on, and where the search ended.
+
+        The search ends after `count` kept positions, or at `end`.
+        """
         kept = self.positions.following(position, count)
         stop = kept[-1] + 1 if len(kept) == count else self.end
         edges = zip([position, *(at + 1 for at in kept)], [*kept, stop], strict=True)

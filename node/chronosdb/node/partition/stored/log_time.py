@@ -1,8 +1,9 @@
 """Converts between log time, which never decreases, and the clock, which may be set back.
 
-The two are equal until a clock that was ahead is corrected. From then on, log time runs ahead of the
-clock by an offset, which a CLOCK record states. Everything inside a partition uses log time: convert
-the times that a client gives or gets. Due times and expiries are always the clock's.
+The two are equal until a clock that was ahead is corrected. From then on, log time runs ahead of
+the clock by an offset, which a CLOCK record states. Everything inside a partition uses log time, so
+the times that a client gives or gets must be converted. Due times and expiries are the exception:
+they are always the clock's.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.wal import CorruptRecord, Draft, KeyValue, Log, MemoryKV, Record
 from chronosdb.wire.limits import MAX_TIME_MS
 
-#: The oldest are forgotten. Their records then look younger than they are.
+#: The most corrections that are kept. The records of older ones look younger than they are.
 CORRECTIONS_MAX: Final = 64
 
 
@@ -88,16 +89,19 @@ class LogTime(View):
         return memoryview(self.all_to_clock(np.frombuffer(column, np.int64)).tobytes())
 
     def to_log(self, clock_ms: int) -> int:
-        """Convert a bound of a search. What a wrong clock wrote counts as written at its correction."""
+        """Convert a clock time that bounds a search to log time.
+
+        Records that a wrong clock wrote count as written when that clock was corrected.
+        """
         if clock_ms > MAX_TIME_MS:  # It stands for no bound.
             return clock_ms
         passed = (one for one in self.corrections if one.log_ms - one.offset_ms < clock_ms)
         return clock_ms + max((one.offset_ms for one in passed), default=0)
 
     def before(self, clock_ms: int) -> int:
-        """Return a log time below which every record has an earlier time on the clock, for deleting.
+        """Return a log time below which all records were written before `clock_ms` on the clock.
 
-        Unlike `to_log`, this does not rely on the corrections having been right.
+        This is for deleting. Unlike `to_log`, it is safe even if a correction was itself wrong.
         """
         offset_ms = 0
         for one in self.corrections:

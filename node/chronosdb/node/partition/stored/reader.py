@@ -107,16 +107,18 @@ _SMALL_BYTES: Final = 4096
 #: Stands in for an event that fired but is not stored, as when an incomplete replica was forced to
 #: lead. It has expired, so deliveries skip it.
 _LOST: Final = EventBatch(encode_batch([Row(b"?", 0, b"", b"", b"", expires_ms=1)]))
-#: Stands in for the offsets of this many events that compaction has removed. No log reaches it.
+#: `_NO_OFFSET` stands in for the offset of an event that compaction has removed; no log reaches it.
+#: One made-up FIRE record holds at most `_REMOVED_MAX` of those.
 _NO_OFFSET: Final = 2**62
 _REMOVED_MAX: Final = 1024
 
 
 class _Entry(Struct, frozen=True, gc=False):
-    """A cached record. It refers to nothing that could refer back to it.
+    """A cached record. It can be part of no reference cycle, so the collector need not track it.
 
-    Small records add no object that the garbage collector tracks. A full cache frees as many objects
-    as it creates, so those would pile up unnoticed, and then take tens of milliseconds to scan.
+    Small records also add no other tracked object. A full cache frees as many objects as it
+    creates, so those would pile up without triggering a collection, and then take tens of
+    milliseconds to scan.
     """
 
     cache_key: CacheKey
@@ -155,7 +157,7 @@ class RecordCache:
         return entry if entry.start <= at < entry.stop else None
 
     def find(self, cache_key: CacheKey, at: int) -> Stored | Fired | None:
-        """Return the record of `entry`."""
+        """Return the decoded record that holds the offset or position `at`, if it is cached."""
         if (entry := self.entry(cache_key, at)) is None:
             return None
         if isinstance(content := entry.content, Stored):
@@ -362,7 +364,11 @@ class EventReader:
         return last
 
     def _read_kept(self, position: int) -> Fired | None:
-        """Return the events from a compacted position on, or lost ones in place of removed ones."""
+        """Make up a FIRE record from `position` on, out of KEEP records; None if not compacted.
+
+        If compaction has removed that position, the record holds placeholders up to the next kept
+        one.
+        """
         if self._keep is None or position not in self._keep[1]:
             if not self._kept or (found := self._kept.read(position)) is None:
                 return None
@@ -378,6 +384,7 @@ class EventReader:
         return Fired(rows.part(0, int(shifts.searchsorted(position, side="right"))).due, position)
 
     def _read_stored(self, offset: int) -> Stored:
+        """Read the event at `offset` from its PUBLISH record or, if that is deleted, its copy."""
         self.misses += 1
         try:
             found = self._read(Kind.PUBLISH, offset)
@@ -404,6 +411,7 @@ class EventReader:
         return None
 
     def _read(self, kind: Kind, at: int) -> Stored | Fired:
+        """Read and decode the record of `kind` that holds the offset or position `at`."""
         record = self._scan_for(kind, at)
         if record is None:
             self._small = self._scan = None
@@ -445,6 +453,7 @@ def _holds(record: Record, kind: Kind) -> bool:
 
 
 def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterator[Slice]:
+    """Yield the events at `offsets` as ranges of their records, until `find` returns None."""
     stored = None
     start = 0
     limit = 0
@@ -463,6 +472,7 @@ def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterato
 
 
 def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[Due]:
+    """Yield the offsets and due times of the positions in `runs`, until `find` returns None."""
     for start, stop in runs:
         position = start
         while position < stop:

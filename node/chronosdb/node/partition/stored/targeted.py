@@ -64,6 +64,7 @@ class GroupFilter(ExpiryFilter):
         return chain.from_iterable(starmap(self._restore, unexpired))
 
     def _restore(self, at: int, piece: Slice) -> Iterator[tuple[int, Slice]]:
+        """Yield the events of a range that this group receives, with their original ids."""
         stored, start, stop = piece
         events = (as_published(stored.batch, i) for i in range(start, stop))
         for is_wanted, run in groupby(events, lambda event: event[0] in {None, self._group}):

@@ -54,7 +54,7 @@ class _Generation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Catalog(msgspec.Struct, frozen=True, array_like=True):
-    """The saved part of the index: `runs` runs, with the entries of all records below `saved_lsn`."""
+    """The saved part of the index: `runs` runs, which cover the records below `saved_lsn`."""
 
     runs: int = 0
     saved_lsn: int = 0
@@ -217,7 +217,7 @@ class KeyIndex(View):
         return _first(Due(due_ms, offsets), first_offset, limit)
 
     def _near(self, hashed: int) -> Iterator[Entries]:
-        """Yield the stored entries of a hash's bucket by generation, and then all unsaved entries."""
+        """Yield the stored entries of a hash's bucket by generation, and then all unsaved ones."""
         bucket = hashed >> _BUCKET_SHIFT
         for generation in self._catalog.generations:
             ends = (_row_key(generation.first_run, at, 0) for at in (bucket, bucket + 1))

@@ -353,7 +353,7 @@ class PartitionState:
         self.timers.restore(Due(carry.due_ms[new], carry.offsets[new]), published[new])
 
     def _restore_ended(self, carry: Carry) -> None:
-        """Restore the ids, cancellations and last due times of carried events that are not pending."""
+        """Restore the ids, cancellations and last due times of carried events that have ended."""
         offsets = carry.offsets
         ids = carry.batch.ids()
         self.timers.keep_cancelled(carry.start, offsets[carry.cancelled])
@@ -420,7 +420,7 @@ class PartitionState:
         return self._dedup_expiry.reached.lsn
 
     def drop_old_outboxes(self) -> None:
-        """Compact the outbox's rows, so that relayed effects leave the store's files. Blocking I/O."""
+        """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
         if self.outbox.is_used:
             self._store.compact(_OUTBOX[:-1], _OUTBOX + b"\0")
 
@@ -614,7 +614,7 @@ class Checkpoint:
                 self.store.delete_range(prefix + start, prefix + stop)
 
     def write_atomic_part(self) -> None:
-        """Write all views' changes in one atomic batch, which is all that recovery needs. Blocks."""
+        """Write the views' changes atomically, which is all that recovery needs. Blocking I/O."""
         puts = ((prefix + key, value) for prefix, view in self.changes for key, value in view.puts)
         deletes = (prefix + key for prefix, view in self.changes for key in view.deletes)
         checkpoint_chain.write(self.store, puts, deletes)

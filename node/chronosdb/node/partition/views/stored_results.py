@@ -33,7 +33,8 @@ class StoredResults(View):
         self._writing: dict[bytes, int] = {}
         #: False only if there is no stored result, in memory or in the store.
         self.is_used = False
-        #: The same for deadlines and links, staged ones included. It saves other replacements a read each.
+        #: Likewise for deadlines and links, including staged ones. While these are False,
+        #: replacements need not look for any, which saves each a read.
         self.has_deadlines = False
         self.has_links = False
 

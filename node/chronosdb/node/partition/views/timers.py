@@ -113,7 +113,7 @@ class Timers(View):
         self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
 
     def restore_ended(self, due: Due) -> None:
-        """Restore the last due times of rescheduled events that were carried after they had ended."""
+        """Restore the last due times of rescheduled events that were carried after they ended."""
         self._ended.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
 
     def keep_cancelled(self, lsn: int, offsets: Int64s) -> None:
@@ -169,7 +169,7 @@ class Timers(View):
         return self.dues_of([offset]).get(offset)
 
     def dues_of(self, offsets: Sequence[int]) -> dict[int, int]:
-        """Return the latest due time of each of `offsets` that was ever rescheduled, in few reads."""
+        """Return the latest due time of each of `offsets` that was rescheduled, in few reads."""
         dues: dict[int, int] = {}
         for known in filter(None, (self._saving_ended, self._ended, self.moved)):
             dues |= {offset: known[offset] for offset in offsets if offset in known}
@@ -293,7 +293,7 @@ class Timers(View):
         return self._slices.view(start_ms, end_ms)
 
     def listed(self, view: TimerRange, portion: Portion) -> Due:
-        """Return the timers of a portion read from `view`, updated to those that are pending now."""
+        """Return the timers that are pending now in the time range of a portion of `view`."""
         return self._valid(self._slices.complete(view, portion))
 
     @contextmanager

@@ -28,7 +28,10 @@ class Cancelled(NamedTuple):
 
 
 def bulk_result_id(cancel_id: str) -> bytes:
-    """Return the result id of a bulk cancel. Its result is a log time that none of its records precedes."""
+    """Return the result id of a bulk cancel.
+
+    The result is a log time at or before its first record, from which an undo searches the log.
+    """
     return b"bulk cancel " + cancel_id.encode()
 
 
@@ -54,7 +57,10 @@ def note_repeats(staging: Staging, offsets: Iterable[int]) -> list[Draft]:
 
 
 def note_key(staging: Staging, key: bytes) -> Draft:
-    """Stage the result for a cancel of all of a key's events, some of which were cancelled before."""
+    """Stage the result that marks a key's cancelled events as cancelled a second time.
+
+    The result is an LSN. It applies to the events whose first cancel is not after that.
+    """
     return staging.store_result(_key_result_id(key), staging.state.applied_lsn)
 
 

@@ -1,6 +1,6 @@
 """Proposals that cancel or reschedule pending events.
 
-A single task handles these requests and also fires events, so the two cannot race. Whichever is
+The committer both decides these requests and fires events, so the two cannot race. Whichever is
 written to the log first wins.
 """
 
@@ -45,7 +45,7 @@ class _Stored(NamedTuple):
 class ChangeProposal:
     """Reschedules an event by id, or cancels it if `due_ms` is None.
 
-    An erased event is not found, and neither is one that `key` may not name.
+    The result is "not_found" if the event was erased, or if `key` is given and does not match it.
     """
 
     sheddable = False
@@ -103,6 +103,7 @@ class ChangeProposal:
         return staging.state.dedup.last(self._message_id)
 
     def _may_find(self, staging: Staging, offset: int) -> bool:
+        """Tell whether the request may see the event: it is not erased, and the key matches."""
         if not staging.state.may_show(offset):
             return False
         return self._key is None or is_named_by(self._stored(staging, offset).key, self._key)
@@ -139,8 +140,9 @@ class ChangeProposal:
 class CancelManyProposal:
     """Cancels the given events that are still pending and due within a time range.
 
-    The range is checked again because an event may have been rescheduled since the lookup.
-    `repeated_key` is a key whose events that are cancelled already count as cancelled again.
+    The range is checked again because an event may have been rescheduled since the lookup. With
+    `repeated_key`, that key's events that are already cancelled count as cancelled again, so that
+    undoing the earlier cancel does not restore them.
     """
 
     sheddable = False

@@ -29,12 +29,15 @@ logger = logging.getLogger(__name__)
 _FULL_DISK_PAUSE_S: Final = 1.0
 #: How often a checkpoint that waits for its turn checks whether it has become urgent.
 _TURN_WAIT_S: Final = 5.0
+#: After a background checkpoint, the next waits this many times as long as it took, up to the
+#: maximum.
 _PAUSE_FACTOR: Final = 4
 _PAUSE_MAX_S: Final = 0.05
 #: The limit of unsaved log, in units of `checkpoint_bytes`. A healthy partition stays within two.
 _LAG_CHECKPOINTS: Final = 16
 _LAG_MIN_BYTES: Final = 16 * 1024 * 1024
-#: An unsaved event counts as at least this much: small ones take more memory than log.
+#: For that limit, an unsaved event counts as at least this many bytes, because a small event takes
+#: more space in memory than in the log.
 _EVENT_BYTES: Final = 256
 #: While log time is ahead of the clock, an idle partition saves its `LogAge` this often.
 _AGE_INTERVAL_S: Final = 3600.0
@@ -73,7 +76,8 @@ class Checkpointer:
         self._changed = Signal()
         #: The error that interrupted a checkpoint. No further checkpoint of this state is safe.
         self._corruption: CorruptRecord | None = None
-        #: Held while a checkpoint is written: it reads the log.
+        #: Held while a checkpoint is written. That reads the log, so segments must not be deleted
+        #: meanwhile.
         self.saving = trio.Lock()
         #: Called just before the snapshot is taken.
         self.before: Callable[[], None] = lambda: None
@@ -128,7 +132,7 @@ class Checkpointer:
                 await self._save_in_turn()
 
     async def _save_in_turn(self) -> None:
-        """Write a checkpoint. One that is due by time alone waits for other partitions' turns."""
+        """Write a checkpoint. If it is due only by time, first wait for other partitions' ones."""
         while not (self._is_full() or self.is_lagging):
             with trio.move_on_after(_TURN_WAIT_S) as waiting:
                 async with self._in_turn:
@@ -166,6 +170,7 @@ class Checkpointer:
         self._timings.add(trio.current_time() - began_s)
 
     def _prepare(self) -> Place:
+        """Make the reads that the snapshot needs. This is an attempt, which may be repeated."""
         self.observe_time()
         self.before()
         return self._state.prepare_checkpoint()
@@ -179,6 +184,7 @@ class Checkpointer:
             )
 
     def _is_full(self) -> bool:
+        """Tell whether enough log or enough ids are unsaved to make a checkpoint due at once."""
         state = self._state
         return state.applied_lsn - state.saved_lsn >= self._nbytes or state.has_excess_ids()
 

@@ -1,4 +1,4 @@
-"""The turns that partitions take to close, when a node stops or a topic is deleted."""
+"""Limits how many partitions close at the same time, when a node stops or a topic is deleted."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ class Closing:
 
     @contextmanager
     def within(self, timeout_s: float) -> Iterator[None]:
-        """Limit the time of the node's stop.
+        """Cancel the block, which stops the node, after `timeout_s`.
 
-        Its second half skips checkpoints. The next start then reads more of those logs.
+        In the second half of that time, partitions skip their last checkpoints. The next start then
+        replays more of their logs.
         """
         self._checkpoints_until_s = trio.current_time() + timeout_s / 2
         with trio.move_on_after(timeout_s) as timeout:

@@ -63,9 +63,9 @@ def coalesce(
                     joined.append(next(waiting))
             continue
         for run in _runs([(draft, next(waiting)) for draft in adjacent]):
-            draft, one = run[0] if len(run) == 1 else _merge(run)
+            draft, stored = run[0] if len(run) == 1 else _merge(run)
             joined_drafts.append(draft)
-            joined.append(one)
+            joined.append(stored)
     return joined_drafts, joined
 
 
@@ -76,18 +76,19 @@ def _runs(written: Sequence[_Written]) -> Iterator[list[_Written]]:
     """Group adjacent publishes into lists of at most COALESCED_BYTES, each to become one record."""
     run: list[_Written] = []
     size = 0
-    for one in written:
-        nbytes = len(one[1][0].batch.blob)
+    for publish in written:
+        nbytes = len(publish[1][0].batch.blob)
         if run and size + nbytes > COALESCED_BYTES:
             yield run
             run = []
             size = 0
-        run.append(one)
+        run.append(publish)
         size += nbytes
     yield run
 
 
 def _merge(run: Sequence[_Written]) -> _Written:
+    """Combine several publishes into one PUBLISH record and one stored batch."""
     builder = BatchBuilder()
     ids: dict[bytes, int] = {}
     for _, (stored, offsets) in run:

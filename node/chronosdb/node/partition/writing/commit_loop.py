@@ -113,7 +113,7 @@ class CommitLoop:
         return self._closed or self._journal or Bypass.JOURNAL_OFF
 
     def commit(self, log: Log, lock: LogLock, stored: Work, instead: LogLock | None = None) -> None:
-        """Include a log's newly staged records in the next commit, and call `stored` after its fsync.
+        """Include a log's staged records in the next commit, and call `stored` after its fsync.
 
         This takes the log's `lock`, and releases it when the records are durable. A task that
         already holds `lock` passes a second lock as `instead`. That one is then taken and released,
@@ -131,7 +131,7 @@ class CommitLoop:
             self._has_low_log.set()
 
     def void(self, directory: str) -> None:
-        """Keep the journal's replay from restoring a log's discarded records; see `Journal.void`."""
+        """Keep a journal replay from restoring a log's discarded records; see `Journal.void`."""
         if self._journal is not None:
             self._journal.void(directory)
 
@@ -306,7 +306,7 @@ class CommitLoop:
                 trimmed.set()
 
     async def _clear(self) -> None:
-        """Sync the logs and delete the whole journal. Writes go directly to their logs meanwhile."""
+        """Sync the logs and delete the whole journal. Writes bypass the journal meanwhile."""
         if (journal := self._journal) is not None:
             self._is_low_on_space = True
             await self._between_turns(self._begin_flush)
@@ -344,7 +344,7 @@ class CommitLoop:
         return True
 
     async def _begin_flush(self) -> None:
-        """Choose the logs that the next `_flush` syncs: all that have entries in the journal now."""
+        """Choose the logs that the next `_flush` syncs: all with entries in the journal."""
         self._flushing |= self._unflushed
         self._unflushed = {}
 

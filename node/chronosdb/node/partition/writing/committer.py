@@ -273,7 +273,7 @@ class Committer:
         self._answers.owed.add(id(proposal))
 
     def hurry(self) -> None:
-        """Queue the proposals that nobody awaits now, instead of holding them for a shared commit."""
+        """Queue the proposals that nobody awaits now, without waiting for a shared commit."""
         if self._queue.end_linger():
             self._loop.chores.cancel(self.hurry)
             if self._cycle.phase is IDLE:
@@ -335,7 +335,7 @@ class Committer:
         return self._cycle.phase not in AT_REST
 
     def activity(self) -> tuple[Phase, float]:
-        """Return the phase, and for how many seconds the present write group or deletion has run."""
+        """Return the phase, and the age in seconds of the present write group or deletion."""
         phase = self._cycle.phase
         return phase, 0.0 if phase in {IDLE, CLOSED} else trio.current_time() - self._cycle.began_s
 
@@ -455,7 +455,7 @@ class Committer:
                 self._store(decisions)
 
     def _begin_group(self, now_ms: int) -> None:
-        """Take the next write group's proposals from the queue. A group for timers may have none."""
+        """Take the next write group's proposals from the queue. There may be only timers."""
         if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
             self._loop.chores.cancel(self.hurry)
         proposals = self._queue.take() if self._queue.waiting else []
@@ -720,7 +720,7 @@ class Committer:
                 self._answers.commit([self._deferred.popleft()[1]])
 
     def _conclude(self, *, is_committed: bool) -> None:
-        """Apply and answer a committed write group, or refuse an uncommitted one, and become idle."""
+        """Apply and answer the write group if it is committed, or else refuse it. Become idle."""
         assert self._written is not None
         (group, written), self._written = self._written, None
         try:

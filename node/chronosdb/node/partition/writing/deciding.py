@@ -27,7 +27,7 @@ class WriteGroup(Struct, frozen=True):
     """The records of one commit, ready to append to the log."""
 
     drafts: list[Draft]
-    #: Each with its offsets by id.
+    #: The published batches, each with a map from message id to offset.
     published: Sequence[Published]
     #: Taken out of the wheel for this group.
     expired: Due
@@ -45,7 +45,8 @@ class Decisions(Struct):
     accepted: list[Proposal] = []
     drafts: list[Draft] = []
     refused: list[tuple[Proposal, ChronosError]] = []
-    #: If there are any, all other decisions are void, and served only to find more reads.
+    #: The disk reads that proposals need. If there are any, the group must be decided again
+    #: afterwards, and the other decisions were made only to find more reads.
     reads: list[tuple[Proposal, ReadNeeded]] = []
     #: The due timers, which are out of the wheel.
     expired: Due = NOTHING

@@ -1,4 +1,12 @@
-"""Turns a sequence of effects on one partition into the parts of a single ATOMIC record."""
+"""Turns a sequence of effects on one partition into the parts of a single ATOMIC record.
+
+An *effect* is one change to an event: a publish, replace, keep, reschedule or cancel. Each is a row
+of a batch, with a `Verb`. Later effects see the results of earlier ones, and an offset from
+`_first_offset` on belongs to an event that this same plan adds.
+
+A request can be stored well after it was *called*, for example after retries. An event that has
+fired meanwhile, but was pending at the call, may then still count as pending; see `FiredEvents`.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +89,8 @@ class EffectPlan:
         self._deadlines: dict[int, int] = {}
         #: The links of the new events, by offset.
         self._links: dict[int, int] = {}
-        #: See `FiredEvents`. Each id and key has the offset of its last replacement.
+        #: These become the fields of `FiredEvents` with the same names. `_superseding` maps each id
+        #: and key to the offset of its last replacement.
         self._overtaken: set[int] = set()
         self._superseding: dict[tuple[bytes, bytes | None], int] = {}
         #: The offset of the event that each KEEP has found, by index.
@@ -180,7 +189,10 @@ class EffectPlan:
             self._cancelled.add(offset)
 
     def _succeed(self, i: int, newest: int | None, *, is_pending: bool) -> None:
-        """Add the event of effect `i` after its id's `newest` one, unless an earlier one is kept."""
+        """Add the event of effect `i`, whose id was last used by the event at offset `newest`.
+
+        If that event is still pending, it is cancelled. A KEEP instead keeps it and adds nothing.
+        """
         if newest is None:
             self._add_event(i, None, None)
             return
@@ -200,7 +212,11 @@ class EffectPlan:
             self._overtaken.add(newest)
 
     def _add_event(self, i: int, replaced: int | None, link: int | None) -> None:
-        """Add the event of effect `i`, in the place of the pending one at offset `replaced`."""
+        """Add the event of effect `i` to the plan.
+
+        `replaced` is the offset of the pending event that it replaces, whose `max_wait` deadline it
+        inherits. `link` is the offset of the last event that fired under its id; see `links.py`.
+        """
         now_ms = self._staging.now_ms
         self._staging.limits.check_due(self._due_ms[i], now_ms)
         if (expires_ms := self._batch.expires(i)) is not None:
@@ -223,7 +239,11 @@ class EffectPlan:
         return self._terms.get(i, self._default_terms)
 
     def _last_fired(self, newest: int, *, is_replaced: bool) -> int | None:
-        """Return the link of the event that follows an id's `newest` one."""
+        """Return the offset of an id's last fired event, to which its next event must link.
+
+        `newest` is the id's newest event. If that is cancelled or replaced, its own link is passed
+        on.
+        """
         if is_replaced or newest in self._cancelled:
             if newest >= self._first_offset:
                 return self._links.get(newest)
@@ -233,7 +253,11 @@ class EffectPlan:
         return links.last_fired(self._staging, newest)
 
     def _fired_to_keep(self, i: int, newest: int) -> int | None:
-        """Return the fired event whose handler will also do the work of KEEP `i`, if there is one."""
+        """Return the offset of a fired event that KEEP `i` can keep, or None.
+
+        The event must have been pending at the call, and not started by then. Its handler thus runs
+        after the call, and does the work for which the caller wanted an event.
+        """
         offset: int | None = newest
         if self._terms_of(i).until_started:
             offset = self._last_fired(newest, is_replaced=False)
@@ -261,14 +285,15 @@ class EffectPlan:
         return existing.key == self._batch.key(i) and due_ms > self._terms_of(i).called_ms
 
     def _looks_back(self, i: int, offset: int) -> bool:
-        """Tell whether an event has fired, and may still count as pending for effect `i`."""
+        """Tell whether effect `i` must check if a fired event was still pending at its call."""
         called_ms = self._terms_of(i).called_ms
         staging = self._staging
         if not called_ms or offset in self._cancelled:
             return False
         if offset >= self._first_offset:
             row = self._new[offset - self._first_offset]
-            # One that had no delay is stored later than it was called, but was never pending.
+            # An event without a delay is due when it is stored, which is after the call. Yet it was
+            # never pending.
             return self._terms_of(i).until_started or self._batch.due[row] != NOW
         has_fired = staging.event_state(offset) is EventState.FIRED
         is_late = staging.now_ms - called_ms >= LATE_CALL_MS
@@ -280,7 +305,10 @@ class EffectPlan:
         return self._staging.is_about_to_fire(offset)
 
     def _deadline(self, offset: int) -> int | None:
-        """Return a pending event's deadline, unless it was rescheduled and has outlived that."""
+        """Return the `max_wait` deadline that a pending event passes to its replacement, if any.
+
+        A deadline in the past no longer applies if the event was rescheduled.
+        """
         staging = self._staging
         if offset >= self._first_offset:
             return self._deadlines.get(offset)
@@ -296,15 +324,18 @@ class EffectPlan:
         return self._staging.event_state(offset) is EventState.CANCELLED
 
     def _note_repeat(self, i: int, offset: int | None) -> None:
+        """If effect `i` cancels an event a second time, have that recorded for a later undo."""
         if offset is None or not (self._is_repeat(i, offset) and self._may_change(i, offset)):
             return
         if cancel_results.is_new_repeat(self._staging, offset):
             self._cancelled_again.add(offset)
 
     def _may_change(self, i: int, offset: int) -> bool:
-        """Tell whether effect `i` has the key of a pending event. Raises Conflict for a publish.
+        """Tell whether the key of effect `i` allows it to change the event at `offset`.
 
-        Another key's event could not stay beside a replacement, nor stand for an event that is dropped.
+        A cancel or reschedule with another key does nothing. An effect that adds an event raises
+        Conflict instead: the other key's event could neither stay beside a replacement, nor stand
+        in for the new event.
         """
         if (key := self._batch.key(i)) is None:
             return True
@@ -329,6 +360,7 @@ class EffectPlan:
         return self._staging.event_state(offset) is EventState.PENDING
 
     def _existing(self, i: int, offset: int) -> Existing:
+        """Return how effect `i` compares with the event at `offset`, which must have been read."""
         if offset >= self._first_offset:
             return Existing.of(self._batch, i, self._batch, self._new[offset - self._first_offset])
         if (stored := self._staging.in_memory(offset)) is not None:
@@ -336,6 +368,7 @@ class EffectPlan:
         return self._reads[i, offset]
 
     def _compare(self, i: int, stored: Stored | Page, row: int) -> Existing:
+        """Compare effect `i` with a stored event, and note its due time if it had a delay."""
         existing = Existing.of(self._batch, i, stored.batch, row)
         due_ms = stored.batch.due[row]
         # An event without a delay has the time of its storage as its due time.
@@ -361,7 +394,7 @@ class EffectPlan:
         )
 
     def _read(self, wanted: Iterable[tuple[int, int]]) -> None:
-        """Raise ReadNeeded unless each effect can be compared with the event at its offset."""
+        """Raise ReadNeeded unless the events of all `wanted` (index, offset) pairs are at hand."""
         cold = [
             (i, offset)
             for i, offset in wanted

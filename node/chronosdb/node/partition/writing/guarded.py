@@ -20,9 +20,10 @@ from chronosdb.wire.meta import decode_meta
 
 
 class GuardedProposal(ReplaceProposal):
-    """A request to store one event, unless a pending event with its id lacks some headers.
+    """Stores one event, and replaces a pending one with its id only if that has some headers.
 
-    A new id costs no more than in a plain publish, because the event's content identifies a retry.
+    If the pending event lacks those headers or has another key, the request fails with Conflict. A
+    new id costs no more than in a plain publish, because the event's content identifies a retry.
     """
 
     def __init__(

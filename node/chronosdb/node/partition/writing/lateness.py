@@ -12,7 +12,8 @@ import trio
 LATE_MS: Final = 250
 #: The seconds that `Lateness.recent` covers.
 WINDOW_S: Final = 60
-#: One delay counts for no more seconds, so that a single stall or clock step is not sustained.
+#: One delay counts as at most this many late seconds, so that a single stall or clock step does not
+#: look like sustained lateness.
 _COUNTED_MAX_S: Final = 5
 
 

@@ -13,9 +13,9 @@ class Limits:
     """A topic's limits for each of its partitions; 0: no limit."""
 
     topic: str
-    #: From the moment an event is stored, or moved, to its due time.
+    #: The longest time from storing or rescheduling an event to its due time.
     max_delay_ms: int
-    #: Events stored, neither fired nor cancelled.
+    #: The most events that may be stored and neither fired nor cancelled.
     max_pending: int
 
     def check_due(self, due_ms: int, now_ms: int) -> None:

@@ -29,7 +29,11 @@ def earlier(
 
 
 def last_fired(staging: Staging, newest: int) -> int | None:
-    """Return the event that a successor of an id's `newest` event must link to, if any."""
+    """Return the offset to which an id's next event must link, or None.
+
+    `newest` is the id's newest event. That is the target if it has fired. Otherwise its own link is
+    passed on.
+    """
     if staging.feature_level() < FeatureLevel.V5:
         return None
     if staging.event_state(newest) is EventState.FIRED:
@@ -38,7 +42,10 @@ def last_fired(staging: Staging, newest: int) -> int | None:
 
 
 def of_successors(staging: Staging, holders: Mapping[int, int | None]) -> dict[int, int]:
-    """Return the links of new events by offset, given the event that had the id of each."""
+    """Return the links of new events, by offset.
+
+    `holders` maps each new event's offset to that of the event which had its id before, or to None.
+    """
     targets = {new: last_fired(staging, old) for new, old in holders.items() if old is not None}
     return {offset: target for offset, target in targets.items() if target is not None}
 

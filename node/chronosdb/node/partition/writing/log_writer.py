@@ -63,7 +63,7 @@ class LogWriter:
     def stage(
         self, drafts: Sequence[Draft], nbytes: int, committed_lsn: int, stored: Work
     ) -> list[Record] | None:
-        """Stage new records in the journal and return them. `stored` is called once they are durable.
+        """Stage new records in the journal and return them. Call `stored` once they are durable.
 
         Call this only in a turn of the commit loop's writers. If the journal cannot take the
         records, nothing changes and the result is None; the caller must then use `write`.
@@ -75,7 +75,7 @@ class LogWriter:
         return records
 
     def stage_copy(self, raw: bytes, committed_lsn: int, stored: Work) -> list[Record] | None:
-        """Like `stage`, for a follower's copy of the leader's records. After None, use `write_copy`.
+        """Like `stage`, for a follower's copy of records. After None, use `write_copy`.
 
         Raises:
             BadCopy: the bytes are not records that continue this log.
@@ -214,7 +214,7 @@ class LogWriter:
                     pass
 
     async def run(self) -> None:
-        """With periodic syncs, sync the log one interval after an unsynced write, until cancelled."""
+        """Make the periodic syncs, each one interval after an unsynced write, until cancelled."""
         if self._interval_ms is None:
             return
         self._unsynced.set()  # The log's previous writer may have left unsynced records.

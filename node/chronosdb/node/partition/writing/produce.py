@@ -116,6 +116,7 @@ class ProduceProposal(PublishProposal):
         return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
 
     def _stage_once(self, staging: Staging, sequenced: Sequenced) -> list[Draft]:
+        """Stage an idempotent producer's batch, or repeat its result if it is stored already."""
         count = self._batch.count
         if (first := earlier_result(staging, sequenced, count)) is not None:
             self._placement = Placement(first, () if first == _SCATTERED else None)

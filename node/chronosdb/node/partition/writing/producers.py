@@ -18,10 +18,11 @@ from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import Conflict, InvalidArgument, Overloaded
 
-#: The memory of one transaction, and of all that are open or being relayed.
+#: The memory limits of one transaction, and of all that are open or being relayed.
 TRANSACTION_BYTES_MAX: Final = 64 * 1024 * 1024
 TOTAL_BYTES_MAX: Final = 256 * 1024 * 1024
-#: A new id displaces those that have been unused for this long, or the oldest beyond this number.
+#: When a transactional id is added, the ids that were unused for `ID_EXPIRY_MS` are forgotten, and
+#: so are the oldest beyond `IDS_MAX`.
 ID_EXPIRY_MS: Final = 7 * 24 * 3600 * 1000
 IDS_MAX: Final = 100_000
 OPEN_MAX: Final = 10_000
@@ -123,6 +124,7 @@ def time_out(staging: Staging, key: bytes, spare_id: int) -> Draft | None:
 
 
 def _checked(staging: Staging, key: bytes, identity: Identity) -> Producer:
+    """Return the state of a transactional id. Raise Conflict unless `identity` is current."""
     producer = current(staging, key)
     if producer is not None and producer.identity == identity:
         return producer
@@ -142,6 +144,7 @@ def _fenced(producer: Producer, identity: Identity) -> Conflict:
 
 
 def _successor(identity: Identity, spare_id: int) -> Identity:
+    """Return the next epoch of an identity, or `spare_id` at epoch 0 if the epochs run out."""
     producer_id, epoch = identity
     return Identity(producer_id, epoch + 1) if epoch < _EPOCH_MAX else Identity(spare_id, 0)
 
@@ -179,6 +182,7 @@ def _check_capacity(staging: Staging, key: bytes, entries: Sequence[KafkaEntry])
 
 
 def _stage(staging: Staging, changed: dict[bytes, Producer | None]) -> Draft:
+    """Stage changed producers, and return their PRODUCERS record. None forgets a producer."""
     if staging.producers is None:
         staging.producers = {}
     staging.producers.update(changed)

@@ -26,7 +26,7 @@ class ProposalQueue:
         self._nbytes = 0
         #: Requests that nobody awaits. They are not in the queue until `end_linger`.
         self._lingering: list[Proposal] = []
-        #: When they have waited long enough, and when the first of them arrived.
+        #: When the lingering requests may join a write group, and when the first of them arrived.
         self.linger_ends_ms = inf
         self._lingered_ms = -inf
 
@@ -43,7 +43,11 @@ class ProposalQueue:
         return len(self.waiting) == 1
 
     def linger(self, proposal: Proposal, now_ms: int, linger_ms: int) -> None:
-        """Hold a request back, so that more acks can join it, unless acks are too rare for that."""
+        """Hold back a request that nobody awaits, so that more acks can join it.
+
+        If such requests are rare, waiting would gather nothing, so it may join the next write
+        group.
+        """
         if not self._lingering:
             is_rare = now_ms - self._lingered_ms > 2 * linger_ms
             self.linger_ends_ms = now_ms if is_rare else now_ms + linger_ms

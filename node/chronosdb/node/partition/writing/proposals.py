@@ -172,7 +172,7 @@ class PublishProposal:
     def _without_duplicates(
         self, staging: Staging, ids: list[bytes], known: list[int | None]
     ) -> tuple[EventBatch, list[bytes]]:
-        """Return the batch's new events and their ids, and note every event's offset for the result.
+        """Return the batch's new events and their ids, and note all offsets for the result.
 
         `known` has the offset at which each id is already stored, or None. A duplicate gets the
         offset of its original, which may also be earlier in this batch.

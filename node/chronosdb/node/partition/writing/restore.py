@@ -42,10 +42,11 @@ class RestoreProposal:
         latest: EventBatch,
         barred: Callable[[LookUp], set[int]],
     ) -> None:
-        """Prepare to copy the rows of `batch` that `originals` maps to offsets, unless barred by now.
+        """Prepare to copy some rows of `batch`. `originals` maps each row to its old offset.
 
-        `latest` is the batch with its latest due times. A copy is published as its original was and
-        then moved, so that a repeat of the original publish is still a duplicate.
+        `barred` is called when the proposal is decided, and returns the rows to leave out. `latest`
+        is the batch with its latest due times. A copy is published as its original was and then
+        moved, so that a repeat of the original publish is still a duplicate.
         """
         self._latest = latest
         self._barred = barred
@@ -93,6 +94,7 @@ class RestoreProposal:
 def _stage_moves(
     staging: Staging, batch: EventBatch, latest: EventBatch, start: int
 ) -> list[Draft]:
+    """Reschedule the copies whose originals were rescheduled, and return the MOVE record."""
     due_ms = np.frombuffer(latest.due, np.int64)
     rows = np.flatnonzero(due_ms != np.frombuffer(batch.due, np.int64))
     for row in rows.tolist():

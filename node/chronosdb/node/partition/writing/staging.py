@@ -39,10 +39,10 @@ class Existing(NamedTuple):
 
     same_content: bool
     same_due: bool
-    #: Those of the stored event.
+    #: The stored event's expiry time and key.
     expires_ms: int | None
     key: bytes | None
-    #: Its due time as published, or 0 if it had no delay. Only `EffectPlan` sets this.
+    #: The stored event's due time as published, or 0 if it had no delay. Only `EffectPlan` sets it.
     delayed_to_ms: int = 0
 
     @classmethod
@@ -68,16 +68,17 @@ class Staging(Struct):
     slide_window: Callable[[], bool] = bool
     #: Returns the cluster's feature level.
     feature_level: Callable[[], int] = int
-    #: Published in this group, in offset order, each with its offsets by id.
+    #: The batches of this group, in offset order, each with a map from message id to offset.
     published: list[tuple[Stored, Mapping[bytes, int]]] = []
     #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.
     _known: dict[bytes, int] = {}
     _merged: int = 0
     #: Consumer groups that this write group creates or resets (True), or deletes (False).
     groups: dict[str, bool] = {}
-    #: Published in this group and due already, in offset order: they fire with it.
+    #: This group's events that are already due, in offset order. They fire in the same commit.
     due: list[Due] = []
-    #: Cancelled or rescheduled in this group, though the wheel may say that they are due.
+    #: The new state of each event that this group cancels or reschedules. Its old timer must not
+    #: fire, even if the wheel says that it is due.
     withdrawn: dict[int, EventState] = {}
     #: New due times of the events rescheduled in this group.
     moved: dict[int, int] = {}

@@ -148,7 +148,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self._window_ms = window_ms
         self._transaction = transaction
         self._reads: Reads = {}
-        # Without effects it is an ack, which a full disk must take: it is what frees space.
+        # Without effects this is just an ack. A full disk must accept it, because acks let space be
+        # freed.
         self.sheddable = bool(transaction.effects)
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
         self._local = effects.get(here)
@@ -217,7 +218,8 @@ class ReceiveProposal(_EffectsProposal[Serial]):
         super().__init__(here, record_bytes, outcome, fired)
         self._source = source
         self._entries = entries
-        #: By the last serial applied before, because the indices of the effects depend on it.
+        #: The disk reads so far. They are kept per last applied serial, because that decides which
+        #: entries are new, and so the index of each effect.
         self._reads: dict[Serial, Reads] = {}
         self.nbytes = _OVERHEAD + sum(len(entry.batch) for _, entry in entries)
 
@@ -257,6 +259,7 @@ def _may_acknowledge(staging: Staging, inputs: Inputs) -> bool:
 
 
 def _acknowledge(staging: Staging, inputs: Inputs) -> Draft:
+    """Stage the ack of a transaction's inputs, and return its SETTLE record."""
     taken = staging.acknowledged.setdefault(inputs.group, RunSet())
     for run in inputs.runs:
         taken.add(*run)
