@@ -209,14 +209,23 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
 
 
 def test_the_example_of_the_guide(server, db, name, tmp_path):
-    section = read("docs/integrations.md").split("## Celery\n")[1].split("\n## ")[0]
-    module, program, *_ = (one.body.replace(ADDRESS, f"{server}/{name}") for one in steps(section))
-    (tmp_path / "shop.py").write_text(module)
+    module, sending, moving, tenants, *_ = steps(read("docs/celery.md"))
+    (tmp_path / "shop.py").write_text(module.body.replace(ADDRESS, f"{server}/{name}"))
     with Program(tmp_path, server, "celery", "-A", "shop", "worker", "-c", "1") as worker:
-        subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
-        trio.run(worker.prints, "remember order 8")
+        subprocess.run([sys.executable, "-c", sending.body], cwd=tmp_path, check=True)
+        assert sending.output
+        trio.run(worker.prints, sending.output)
         assert "order 7" not in worker.output
-    assert db.get(f"{name}.celery", "remind-7").state == "pending"
+    [next_month] = db.pending(f"{name}.celery")
+    assert next_month.message_id == "remind-7"
+
+    subprocess.run([sys.executable, "-c", moving.body], cwd=tmp_path, check=True)
+    [next_week] = db.pending(f"{name}.celery")
+    assert next_week.schedule_ts < next_month.schedule_ts
+
+    subprocess.run([sys.executable, "-c", tenants.body], cwd=tmp_path, check=True)
+    assert db.group(f"{name}.tenants", "celery").mode == "fair"
+    assert [event.key for event in db.replay(f"{name}.tenants")] == [b"acme"]
 
 
 @pytest.mark.parametrize("pool", ["threads", soak("gevent")])

@@ -1,7 +1,8 @@
-"""The Django, outbox and tracing examples of docs/integrations.md, run as they are printed."""
+"""The examples of docs/django.md, outbox.md and tracing.md, run as they are printed."""
 
 from __future__ import annotations
 
+import re
 import shlex
 import sqlite3
 from contextlib import closing
@@ -12,10 +13,12 @@ import trio
 from chronosdb.client import connect
 from tests.contrib.django_site import FRAMEWORK, write_site
 from tests.process.programs import Program
-from tests.tidy.doc_runner import ADDRESS, steps
+from tests.tidy.doc_runner import ADDRESS, Step, steps
 from tests.tidy.repository import read
 
 pytestmark = pytest.mark.slow
+
+_AGE = re.compile(r"[\d.]+ s$", re.MULTILINE)
 
 _SDK = """
 from opentelemetry import trace
@@ -27,26 +30,26 @@ provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter()))
 """
 
 
-def blocks(heading: str) -> list[str]:
-    section = read("docs/integrations.md").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return [step.body for step in steps(section)]
+def blocks(page: str) -> list[Step]:
+    return list(steps(read(f"docs/{page}.md")))
 
 
 @pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
-    (settings, tasks, command, recurring) = blocks("Django Tasks")
-    [tracing] = blocks("OpenTelemetry")
+    settings, tasks, command, recurring = blocks("django")
+    tracing, _ = blocks("tracing")
     write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
     with (tmp_path / "settings.py").open("a") as file:
-        file.write(settings.replace(ADDRESS, server) + recurring + tracing + _SDK)
-    (tmp_path / "shop.py").write_text(tasks.replace("django.tasks", FRAMEWORK))
+        file.write(settings.body.replace(ADDRESS, server) + recurring.body + tracing.body + _SDK)
+    (tmp_path / "shop.py").write_text(tasks.body.replace("django.tasks", FRAMEWORK))
     place = ["python", "manage.py", "shell", "-c", "import shop; shop.place(7)"]
     with (
         Program(tmp_path, "", *place) as application,
-        Program(tmp_path, "", *shlex.split(command)) as worker,
+        Program(tmp_path, "", *shlex.split(command.body)) as worker,
     ):
         await application.exits()
-        await worker.prints("path=shop.remind state=SUCCESSFUL")
+        assert command.output
+        await worker.prints(command.output)
         await worker.stop()
         async with connect(server) as db:
             assert [one.name async for one in db.schedules.list()] == [
@@ -66,8 +69,7 @@ async def test_the_django_example_runs_with_tracing(server, tmp_path):
 
 @pytest.mark.soak
 async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
-    program, commands = blocks("SQL outbox")
-    init, run = (shlex.split(line, comments=True) for line in commands.splitlines())
+    init, program, status, run = blocks("outbox")
     monkeypatch.setenv("CHRONOS_OUTBOX_DSN", "sqlite:///shop.db")
     with closing(sqlite3.connect(tmp_path / "shop.db")) as sql:
         sql.execute("CREATE TABLE orders (id, paid)")
@@ -75,12 +77,25 @@ async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
         await db.create_topic("reminders")
         for message_id in ("unpaid-7", "renewal-7"):
             await db.publish("reminders", message_id, message_id=message_id, after="1h")
-        for words in (init, ["python", "-c", program]):
+        for words in (shlex.split(init.body), ["python", "-c", program.body]):
             with Program(tmp_path, server, *words) as step:
                 await step.exits()
-        with Program(tmp_path, server, *run) as relay, trio.fail_after(30):
+        with Program(tmp_path, server, *shlex.split(status.body)) as step:
+            await step.exits()
+            assert _AGE.sub("", step.output) == _AGE.sub("", status.output)
+        with Program(tmp_path, server, *shlex.split(run.body)) as relay, trio.fail_after(30):
             while (await db.get("reminders", "unpaid-7")).state == "pending":  # noqa: ASYNC110
                 await trio.sleep(0.02)
             await relay.stop()
         pending = [event.payload async for event in db.pending("reminders")]
     assert pending == [b'{"order":7}', b"renewal-7"]
+
+
+@pytest.mark.soak
+async def test_the_tracing_example_prints_the_documented_output(server, tmp_path):
+    _, example = blocks("tracing")
+    with Program(
+        tmp_path, server, "python", "-c", example.body.replace(ADDRESS, server)
+    ) as program:
+        await program.exits()
+        assert program.output == example.output

@@ -1,6 +1,6 @@
 """Through generated deploys, beat sends what Celery's own scheduler does.
 
-`Reference` is that scheduler with the differences that docs/integrations.md lists.
+`Reference` is that scheduler with the differences that docs/reference/rules.md lists.
 """
 
 import datetime as dt

@@ -1,4 +1,4 @@
-"""A Celery broker: `app.conf.broker_url = "chronos://host:9000"`. See docs/integrations.md.
+"""A Celery broker: `app.conf.broker_url = "chronos://host:9000"`. See docs/celery.md.
 
 kombu has no entry point for transports, but it imports the entry points of serializers when it
 starts. We register this module as one, so the URL scheme needs no import in the application. Every
