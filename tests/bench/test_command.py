@@ -10,6 +10,8 @@ from click.testing import CliRunner
 from bench import headline
 from bench.cli import PIECES, main
 from bench.record import read_record
+from tests.tidy.doc_runner import steps
+from tests.tidy.repository import read
 
 
 @pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all", "headline", "record"])
@@ -62,6 +64,20 @@ def test_the_long_pieces_run_at_a_small_size(tmp_path: Path, command: str, figur
     assert result.exit_code == 0, result.output
     [table] = read_record(path).tables
     assert all(result.runs[0].figures[figure] > 0 for result in table.results)
+
+
+@pytest.mark.soak
+def test_the_example_of_the_performance_page_prints_its_columns() -> None:
+    example = next(steps(read("docs/performance.md")))
+    arguments = example.body.removeprefix("python -m bench ").split()
+    result = CliRunner().invoke(main, arguments)
+    assert result.exit_code == 0, result.output
+    assert _column_names(result.output) == _column_names(example.output)
+
+
+def _column_names(output: str) -> list[str]:
+    [heading] = [line for line in output.splitlines() if line.startswith("┃")]
+    return [name.strip() for name in heading.split("┃")]
 
 
 def test_the_headline_fills_ten_million_events_only_once():

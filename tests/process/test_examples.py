@@ -6,6 +6,8 @@ import ast
 import importlib
 import inspect
 import sys
+from contextlib import redirect_stdout
+from io import StringIO
 from pathlib import Path
 from typing import Any, Final
 
@@ -80,6 +82,7 @@ GUIDES: Final = (
     "retries",
     "schedules",
     "throttling",
+    "guarantees",
 )
 
 
@@ -88,6 +91,7 @@ async def test_the_code_in_the_guides_runs(pages: tuple[str, ...], start_node: S
     """The code blocks run in order against one node.
 
     A page's blocks that use await share a namespace. Every other block is a separate program.
+    A block must print the output that the page shows after it.
     """
     node = await start_node()
     for page in pages:
@@ -105,8 +109,10 @@ async def run_page(page: str, address: str) -> None:
                 "exec",
                 flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
             )
-            with trio.fail_after(20):
+            with trio.fail_after(20), redirect_stdout(StringIO()) as printed:
                 if code.co_flags & inspect.CO_COROUTINE:
                     await eval(code, told)
                 else:
                     await trio.to_thread.run_sync(exec, code, {"__name__": "__main__"})
+            if step.output:
+                assert printed.getvalue() == step.output

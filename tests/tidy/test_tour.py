@@ -1,4 +1,4 @@
-"""The examples in the README and the two tours must print the documented output."""
+"""The examples in the README, the two tours and the workers guide must print the documented output."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 
 from tests.support.soak import soak_after
-from tests.tidy.doc_runner import DocRunner, steps
+from tests.tidy.doc_runner import DocRunner, Step, steps
 from tests.tidy.repository import read
 
 #: Document → its text and the number of node starts in it.
@@ -45,6 +45,22 @@ def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None
         for step in steps(TOURS[name][0]):
             printed = runner.run(step)
             assert normalized(printed) == normalized(step.output), f"{step.body}{printed}"
+    finally:
+        runner.close()
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+def test_the_first_worker_prints_the_documented_output(tmp_path: Path) -> None:
+    module, *others = steps(read("docs/workers.md"))
+    (tmp_path / "app.py").write_text(module.body)
+    commands = [step for step in others if step.language == "sh"]
+    assert commands
+    runner = DocRunner(tmp_path)
+    try:
+        runner.run(Step("sh", "chronos-node --data-dir data", ""))
+        for step in commands:
+            assert normalized(runner.run(step)) == normalized(step.output)
     finally:
         runner.close()
 

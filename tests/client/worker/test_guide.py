@@ -11,4 +11,4 @@ async def test_the_guide_passes_its_own_test(chronos_broker) -> None:
     for step in steps(read("docs/workers.md")):
         if step.language == "python":
             exec(compile(step.body, "docs/workers.md", "exec", dont_inherit=True), names)
-    await names["test_an_order_is_billed"](chronos_broker)
+    await names["test_an_order_gets_a_receipt"](chronos_broker)
