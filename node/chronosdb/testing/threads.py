@@ -34,7 +34,7 @@ class InlineThreads(Threads):
 
     def __init__(self) -> None:
         #: Seconds that a call takes, drawn before and once more after its work is done.
-        self.delay_s: Callable[[], float] = float
+        self.delay_s: Callable[[], float] = lambda: 0.0
         self._held: dict[str, trio.Event] = {}
         self._running: set[trio.CancelScope] = set()
         self._commit = trio.CancelScope()

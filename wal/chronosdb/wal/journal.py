@@ -104,12 +104,13 @@ class Journal:
         return self._log is not None and self._log.is_running_low(self._ahead // 2)
 
     def has_room(self, nbytes: int) -> bool:
-        """Return whether an entry of `nbytes` fits. If not, the next `reserve` may allocate more."""
-        if self._staged_lsn + nbytes + _OVERHEAD <= self._reserved_lsn:
-            return True
+        """Return whether an entry of `nbytes` fits into the allocated space."""
+        return self._staged_lsn + nbytes + _OVERHEAD <= self._reserved_lsn
+
+    def note_shortage(self, nbytes: int) -> None:
+        """Note that an entry of `nbytes` did not fit, so that `reserve` may allocate more."""
         if self._ends or nbytes > self._ahead // 4:
             self._ahead = min(2 * self._ahead, _AHEAD_MAX)
-        return False
 
     def append(self, log: Log, drafts: Sequence[Draft], committed_lsn: int) -> list[Record]:
         """Stage records that `has_room` and `Log.can_stage` allow, until the next commit.

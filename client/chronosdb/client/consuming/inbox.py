@@ -248,7 +248,8 @@ class Inbox:
 
         This replaces any earlier callback.
         """
-        self.waiting += self._watcher is None
+        if self._watcher is None:
+            self.waiting += 1
         self._watcher = callback
         self._unserved = False
         self.maybe_idle.set()

@@ -61,7 +61,7 @@ class FirstAttempt(NamedTuple):
     sent_request: SentRequest
 
 
-class _Frame:
+class _EventFrame:
     """A batch of events sent in one publish request.
 
     Invariant: `outcomes` is empty until the request completes, then has a result or error per
@@ -131,7 +131,7 @@ class _Queue:
 
     __slots__ = ("frame", "in_flight")
 
-    def __init__(self, frame: _Frame) -> None:
+    def __init__(self, frame: _EventFrame) -> None:
         #: The newest frame.
         self.frame = frame
         #: The number of frames that the next one waits for.
@@ -149,7 +149,7 @@ class AutoBatcher:
         #: Invariant: each queue has a frame in flight.
         self._queues: dict[Destination, _Queue] = {}
         #: Frames in flight without a retry task. Invariant: `_watch` runs while there are any.
-        self._in_flight: dict[_Frame, None] = {}
+        self._in_flight: dict[_EventFrame, None] = {}
         self._watched = False
 
     async def publish(self, to: Destination, event: Event) -> PublishResult:
@@ -158,9 +158,9 @@ class AutoBatcher:
             raise client_closed()
         queue = self._queues.get(to)
         if queue is None:
-            queue = self._queues[to] = _Queue(_Frame(to, self._new_event()))
+            queue = self._queues[to] = _Queue(_EventFrame(to, self._new_event()))
         elif not queue.frame.open:
-            queue.frame = _Frame(to, self._new_event())
+            queue.frame = _EventFrame(to, self._new_event())
         frame = queue.frame
         index = frame.add(event)
         if frame not in self._in_flight and (queue.in_flight < _IN_FLIGHT_MAX or not frame.open):
@@ -177,14 +177,14 @@ class AutoBatcher:
 
     async def finish(self, first: FirstAttempt, event: Event) -> PublishResult:
         """Wait for the response to a publish of `event`, and retry it as needed."""
-        frame = _Frame(first.to, self._new_event())
+        frame = _EventFrame(first.to, self._new_event())
         frame.sent = [frame.add(event)]
         frame.sent_request = first.sent_request
         return (await self._finish(frame))[0]
 
     # ---- fast path ---------------------------------------------------------------------------
 
-    def _send(self, frame: _Frame, queue: _Queue) -> None:
+    def _send(self, frame: _EventFrame, queue: _Queue) -> None:
         """Queue a frame's first attempt. More events can join it until the writer encodes it."""
         queue.in_flight += 1
         self._in_flight[frame] = None
@@ -200,7 +200,7 @@ class AutoBatcher:
             self._watched = True
             self._tasks.start_soon(self._watch)
 
-    def _request(self, frame: _Frame, request: int) -> m.Publish:
+    def _request(self, frame: _EventFrame, request: int) -> m.Publish:
         """Build the publish request for a batch, just before it is sent.
 
         No more events can be added to the batch afterwards.
@@ -218,7 +218,7 @@ class AutoBatcher:
             batch = columns_of(frame.events, self._ids).encode(frame.sent)
         return m.Publish(request, topic, partition, memoryview(batch), acks, partitions)
 
-    def _on_response(self, frame: _Frame, response: m.Answer) -> None:
+    def _on_response(self, frame: _EventFrame, response: m.Answer) -> None:
         """Finish a frame if all its events were newly stored, or else hand it to a retry task."""
         if frame not in self._in_flight:
             return  # The retry task handles the response.
@@ -228,7 +228,7 @@ class AutoBatcher:
         else:
             self._start_retry(frame)
 
-    def _release(self, frame: _Frame) -> None:
+    def _release(self, frame: _EventFrame) -> None:
         """Stop counting a batch as in flight, so that its partition's next batch can be sent."""
         frame.open = False
         del self._in_flight[frame]
@@ -251,7 +251,7 @@ class AutoBatcher:
                     self._start_retry(frame)
         self._watched = False
 
-    def _start_retry(self, frame: _Frame) -> None:
+    def _start_retry(self, frame: _EventFrame) -> None:
         """Hand a slow or failed batch to a background task that retries it until the deadline."""
         if self._cluster.closed:
             frame.end(())
@@ -259,7 +259,7 @@ class AutoBatcher:
             self._tasks.start_soon(self._retry, frame)
         self._release(frame)
 
-    async def _retry(self, frame: _Frame) -> None:
+    async def _retry(self, frame: _EventFrame) -> None:
         """Finish a frame in its own task, splitting it if the node rejects some of its events."""
         outcomes: Sequence[Outcome] = ()
         try:
@@ -270,7 +270,7 @@ class AutoBatcher:
         finally:
             frame.end(outcomes)
 
-    async def _finish(self, frame: _Frame) -> list[PublishResult]:
+    async def _finish(self, frame: _EventFrame) -> list[PublishResult]:
         make_request = partial(self._request, frame)
         partition = frame.to.partition
         return _results(
@@ -278,9 +278,9 @@ class AutoBatcher:
             await self._cluster.finish(partition, make_request, frame.sent_request, m.Published),
         )
 
-    async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
+    async def _store(self, whole: _EventFrame, events: Sequence[Event]) -> list[PublishResult]:
         """Publish part of a rejected batch again as a separate request, and return the results."""
-        frame = _Frame(whole.to, self._new_event())
+        frame = _EventFrame(whole.to, self._new_event())
         frame.events += events
         frame.cancelled = whole.cancelled
         return await self._finish(frame)
@@ -301,7 +301,7 @@ def row_of(event: Event) -> Row:
     )
 
 
-def _results(frame: _Frame, response: m.Published) -> list[PublishResult]:
+def _results(frame: _EventFrame, response: m.Published) -> list[PublishResult]:
     """Return one result per event of a frame, including events left out of the request."""
     names = cast("list[str]", [event.message_id for event in picked(frame.events, frame.sent)])
     found = results(names, frame.to.partition.number, response)

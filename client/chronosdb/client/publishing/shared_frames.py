@@ -48,7 +48,7 @@ class SmallBatch:
 
 
 @dataclass(slots=True, weakref_slot=True)
-class _Frame:
+class _SharedFrame:
     """One publish request that several batches share. Each has a future for its own response."""
 
     members: list[tuple[SmallBatch, ResponseFuture]] = field(default_factory=list)
@@ -101,7 +101,7 @@ class SharedFrames:
 
     def __init__(self) -> None:
         #: A frame disappears from here once its connection has resolved it.
-        self._newest = WeakValueDictionary[Hashable, _Frame]()
+        self._newest = WeakValueDictionary[Hashable, _SharedFrame]()
 
     def share(self, connection: Connection, batch: RequestFactory) -> ResponseFuture | None:
         """Queue a `SmallBatch`, in an unsent request if possible, and return its response future.
@@ -114,7 +114,7 @@ class SharedFrames:
         frame = self._newest.get(key)
         if frame is not None and frame.takes(batch):
             return frame.add(batch)
-        frame = self._newest[key] = _Frame()
+        frame = self._newest[key] = _SharedFrame()
         reply = frame.add(batch)
         connection.send_deferred(frame.build).then(partial(frame.resolve, connection))
         return reply

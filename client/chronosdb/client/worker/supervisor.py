@@ -24,7 +24,7 @@ from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.signature import is_async
 from chronosdb.client.worker.slot import Slot
-from chronosdb.client.worker.turns import Lane, Seat, Turns
+from chronosdb.client.worker.turns import HandlerLane, Seat, Turns
 from chronosdb.wire.errors import ChronosError
 
 #: A lease outlasts the handler's timeout by this long. The worker's nack, which gives the reason
@@ -168,7 +168,9 @@ class Supervisor:
         ):
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
                 subscription.supervised = True
-                lane = None if self._turns is None else Lane(self._turns, handler, subscription)
+                lane = (
+                    None if self._turns is None else HandlerLane(self._turns, handler, subscription)
+                )
                 events = Intake(lane or subscription, handler.rate, self._stopping)
                 new_slot = partial(
                     Slot, handler, self._middleware, self._db, partial(Bridge, portal)
@@ -182,7 +184,7 @@ class Supervisor:
                 for _ in range(handler.concurrency):
                     tasks.start_soon(self._serve, consumer, events, lane)
 
-    async def _serve(self, consumer: Consumer, events: Intake, lane: Lane | None) -> None:
+    async def _serve(self, consumer: Consumer, events: Intake, lane: HandlerLane | None) -> None:
         """Run one task of a handler.
 
         After a fatal error, drain the worker; `run` then raises it.

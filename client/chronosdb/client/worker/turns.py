@@ -1,6 +1,6 @@
 """The limit of `Worker(concurrency=...)` on the calls of all handlers together.
 
-A *turn* is the permission to run one call. Each handler has a `Lane`, which stands in line for a
+A *turn* is the permission to run one call. Each handler has a `HandlerLane`, which stands in line for a
 turn while it has a buffered event. Each of the handler's tasks has a `Seat`, which holds the turn
 during the call.
 
@@ -34,14 +34,14 @@ class Turns:
         self.free = limit
         #: The place of each waiting lane, as (negated priority, arrival number). The lowest is
         #: first.
-        self.line: dict[Lane, tuple[int, int]] = {}
+        self.line: dict[HandlerLane, tuple[int, int]] = {}
         self.arrivals = count()
         self.changed = Signal()
         #: The buffers of all lanes.
         self.inboxes: list[Inbox] = []
 
 
-class Lane:
+class HandlerLane:
     """An iterator of one handler's events that takes a turn for each event that it yields.
 
     The caller gives the turn back with `end_turn`. Only one task at a time may wait for an event,
@@ -140,7 +140,7 @@ class Lane:
 class Seat:
     """One task's iterator of events. It holds an event's turn until the task asks for the next."""
 
-    def __init__(self, lane: Lane, events: AsyncIterator[Delivery]) -> None:
+    def __init__(self, lane: HandlerLane, events: AsyncIterator[Delivery]) -> None:
         self._lane = lane
         self._events = events
         self._has_turn = False

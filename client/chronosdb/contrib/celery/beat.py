@@ -20,7 +20,7 @@ from celery.exceptions import ImproperlyConfigured
 from kombu.exceptions import OperationalError
 
 from chronosdb.client import ChronosError
-from chronosdb.contrib.celery.beat_store import RENEWAL_MS, BeatStore, EntryId, Roster
+from chronosdb.contrib.celery.beat_store import RENEWAL_MS, BeatRelease, BeatStore, EntryId
 from chronosdb.contrib.celery.broker import Broker
 from chronosdb.contrib.celery.diversion import Diversion, diverted
 from chronosdb.contrib.celery.names import uuid_of
@@ -79,7 +79,7 @@ class Scheduler(beat.Scheduler):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._progress: dict[str, _Progress] = {}
-        self._roster: Roster | None = None
+        self._release: BeatRelease | None = None
         #: When the cluster was last out of reach.
         self._outage_ms = 0
         #: The error of the last `apply_async`. We keep it because `apply_entry` only logs it.
@@ -154,27 +154,31 @@ class Scheduler(beat.Scheduler):
         return min([wake_ms, *(self._advance(one, self._progress[one.name]) for one in entries)])
 
     def _declare(self, entries: list[Any]) -> int:
-        """Load the last run of each new entry, and renew this process's roster if that is due.
+        """Load the last run of each new entry, and renew this process's release if that is due.
 
         Return the time of the next renewal.
         """
         now_ms = self._now_ms()
         zone = str(self.app.timezone)
         if new := [entry for entry in entries if entry.name not in self._progress]:
-            rosters = self._store.rosters()
+            releases = self._store.releases()
             for entry in new:
                 identity = EntryId(entry.name, entry.task, self.app.conf.task_default_queue)
                 key = self._store.key_of(identity, now_ms)
-                last_ms = self._store.resume(entry.name, key, zone, rosters, now_ms)
+                last_ms = self._store.resume(entry.name, key, zone, releases, now_ms)
                 self._progress[entry.name] = _Progress(identity, key, last_ms)
         self._progress = {entry.name: self._progress[entry.name] for entry in entries}
         keys = {name: one.key for name, one in self._progress.items()}
-        roster = self._roster
-        if roster is None or roster.keys != keys or not 0 <= now_ms - roster.seen_ms < RENEWAL_MS:
-            roster = Roster(zone, keys, now_ms)
-            self._store.renew(roster)
-            self._roster = roster
-        return roster.seen_ms + RENEWAL_MS
+        release = self._release
+        if (
+            release is None
+            or release.keys != keys
+            or not 0 <= now_ms - release.seen_ms < RENEWAL_MS
+        ):
+            release = BeatRelease(zone, keys, now_ms)
+            self._store.renew(release)
+            self._release = release
+        return release.seen_ms + RENEWAL_MS
 
     def _advance(self, entry: Any, progress: _Progress) -> int:
         """Send an entry's next occurrence if it is due, and return when to look again."""

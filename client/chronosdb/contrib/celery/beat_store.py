@@ -3,7 +3,7 @@
 - A *marker* holds an entry's last run, and in a header, what the schedule's own clock showed then.
   Its id is the entry's *key*.
 - An *owner* says which entry uses its bare name as its key, as all entries did in 0.4.0.
-- A *roster* lists the entries of one release of an application, and when a process last ran it.
+- A `BeatRelease` lists the entries of one release of an application, and when a process last ran it.
 - A *claim* gives one process the right to call `apply_async` for an occurrence.
 
 All of these except claims are stored as pending events that are due 400 days after their last
@@ -24,9 +24,9 @@ from chronosdb.contrib.celery.runtime import new_id
 from chronosdb.contrib.celery.topics import ensure_topic
 from chronosdb.contrib.task_identity import digest, event_id
 
-#: The longest time between two renewals of a roster.
+#: The longest time between two renewals of a release.
 RENEWAL_MS: Final = 300_000
-#: A release counts as ended once another release's roster is newer than its own by this much.
+#: A release counts as ended once another release was renewed this much later.
 _ENDED_MS: Final = 2 * RENEWAL_MS
 #: The time after which another process takes over a claimed occurrence.
 CLAIM_MS: Final = 15_000
@@ -54,7 +54,7 @@ class EntryId(NamedTuple):
         return digest(json.dumps(self))[:32]
 
 
-class Roster(NamedTuple):
+class BeatRelease(NamedTuple):
     """The entries of one release of an application, its time zone, and when it was last running."""
 
     zone: str
@@ -66,7 +66,7 @@ class Roster(NamedTuple):
 class BeatStore:
     """One process's access to the shared state.
 
-    `application` separates the rosters of applications that use the same broker.
+    `application` separates the releases of applications that use the same broker.
     """
 
     def __init__(self, db: SyncClient, topic: str, application: str) -> None:
@@ -105,7 +105,9 @@ class BeatStore:
         own = marker.meta.get(_OWN_CLOCK)
         return int(marker.payload), None if own is None else str(own)
 
-    def resume(self, name: str, key: str, zone: str, rosters: list[Roster], now_ms: int) -> int:
+    def resume(
+        self, name: str, key: str, zone: str, releases: list[BeatRelease], now_ms: int
+    ) -> int:
         """Return the time from which a starting process continues an entry, and store it.
 
         That is the last run under this name. But if the application has since run without the
@@ -113,14 +115,14 @@ class BeatStore:
         same.
         """
         stored_ms = self.last_ms(key)
-        keys = {one.keys[name] for one in rosters if one.zone == zone and name in one.keys}
-        # If the key is in no roster, the entry's task has changed, and it continues from the
+        keys = {one.keys[name] for one in releases if one.zone == zone and name in one.keys}
+        # If the key is in no release, the entry's task has changed, and it continues from the
         # earlier entry of its name.
         if key in keys:
             keys = {key}
         known = [last_ms for last_ms in map(self.last_ms, keys) if last_ms is not None]
-        # A run that is much newer than all rosters was sent by 0.4.0, which keeps no roster.
-        if stored_ms is not None and all(one.seen_ms + _ENDED_MS < stored_ms for one in rosters):
+        # A run that is much newer than all releases was sent by 0.4.0, which records no release.
+        if stored_ms is not None and all(one.seen_ms + _ENDED_MS < stored_ms for one in releases):
             known.append(stored_ms)
         from_ms = max(known, default=now_ms)
         if stored_ms is None:
@@ -138,20 +140,20 @@ class BeatStore:
         if key == entry.name:
             tx.publish(self.topic, replace=True, **_owner(entry, last_ms))
 
-    def rosters(self) -> list[Roster]:
-        """Return the rosters of the application's latest releases, and delete older ones."""
+    def releases(self) -> list[BeatRelease]:
+        """Return the application's latest releases, and delete older ones."""
         events = self._db.pending(self.topic, key=self._application)
-        found = {event.message_id: Roster(*event.json()) for event in events}
+        found = {event.message_id: BeatRelease(*event.json()) for event in events}
         latest_ms = max((one.seen_ms for one in found.values()), default=0)
         for name in [name for name, one in found.items() if one.seen_ms + _ENDED_MS < latest_ms]:
             self._db.cancel(self.topic, name, key=self._application)
             del found[name]
         return list(found.values())
 
-    def renew(self, roster: Roster) -> None:
+    def renew(self, release: BeatRelease) -> None:
         """Record that this process's release is running."""
-        release = json.dumps([self._application, roster.zone, roster.keys], sort_keys=True)
-        event = _kept(f"roster/{digest(release)}", roster, roster.seen_ms)
+        identity = json.dumps([self._application, release.zone, release.keys], sort_keys=True)
+        event = _kept(f"roster/{digest(identity)}", release, release.seen_ms)
         self._db.publish(self.topic, key=self._application, replace=True, **event)
 
     def claim(self, turn: str, due_ms: int, now_ms: int, *, outage_ms: int) -> int | None:

@@ -32,7 +32,7 @@ _LISTING_MS: Final = 300_000
 _KEY: Final = "releases"
 
 
-class _Release(NamedTuple):
+class _AppRelease(NamedTuple):
     started_ms: int
     id: str
     names: list[str]
@@ -50,7 +50,7 @@ class Convergence:
         self._wanted = declared(backend)
         self._now_ms = Seams().now_ms
         fingerprint = sha256(repr(sorted(self._wanted.items())).encode()).hexdigest()
-        self._release = _Release(self._now_ms(), f"release-{fingerprint}", sorted(self._wanted))
+        self._release = _AppRelease(self._now_ms(), f"release-{fingerprint}", sorted(self._wanted))
         #: For each schedule that this worker has stored: its generation then, to detect later
         #: changes.
         self._generations: dict[str, int] = {}
@@ -104,14 +104,14 @@ class Convergence:
             finally:
                 stop.set_result(None)
 
-    def _living(self) -> dict[str, tuple[_Release, int]]:
+    def _living(self) -> dict[str, tuple[_AppRelease, int]]:
         """Return the living releases by id, each with the time at which it ends unless renewed."""
         with suppress(NotFound):
             events = self._topics.db.pending(self._topics.results, key=_KEY)
-            return {one.message_id: (_Release(*one.json()), one.schedule_ts) for one in events}
+            return {one.message_id: (_AppRelease(*one.json()), one.schedule_ts) for one in events}
         return {}
 
-    def _renew(self) -> list[_Release]:
+    def _renew(self) -> list[_AppRelease]:
         """Renew this release, unless another of its workers just has.
 
         Return all living releases.

@@ -257,7 +257,8 @@ def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max:
         change = _change(topic, p, eligibility, room)
         if change is not None:
             changes.append(change)
-            room -= len(change.replicas) > len(topic.replicas[p])
+            if len(change.replicas) > len(topic.replicas[p]):
+                room -= 1
         elif set(topic.target(p)) <= set(topic.isrs[p]):
             transfers += _prepare_transfer(topic, p, eligibility)
     return Steps(tuple(changes), tuple(transfers))

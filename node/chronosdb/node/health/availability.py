@@ -56,7 +56,8 @@ async def survey_partitions(
         affected: dict[ProblemKind, list[int]] = {}
         for index, leader in enumerate(topic.leaders):
             survey.total += 1
-            survey.moving += bool(topic.target(index))
+            if topic.target(index):
+                survey.moving += 1
             survey.led[leader] += 1
             survey.replicas.update(topic.replicas[index])
             served = leader in running and (leader, topic.id, index) not in unserved

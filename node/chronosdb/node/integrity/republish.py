@@ -152,7 +152,8 @@ class Republisher:
         except InvalidArgument as error:
             self._report.reject(message_id, error)
         else:
-            self._report.changed += result.outcome in {"cancelled", "rescheduled"}
+            if result.outcome in {"cancelled", "rescheduled"}:
+                self._report.changed += 1
 
     async def _restore_letter(self, copy: Event) -> None:
         """Turn a retried dead letter back into a letter. In its topic it would reach all groups."""
@@ -163,7 +164,8 @@ class Republisher:
         else:
             self._letters.append(str(copy.message_id))
             self._report.duplicates += result.duplicate
-            self._report.published += not result.duplicate
+            if not result.duplicate:
+                self._report.published += 1
 
     async def _replace(self, event: Event, published_ms: int) -> None:
         """Publish an event that may be a replacement, unless the cluster has a newer version."""

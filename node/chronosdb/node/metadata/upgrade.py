@@ -123,6 +123,7 @@ class Finalizer:
                 await self._pin(self.level)
                 if self.level >= self._supported:
                     return
+                self._note_upgrades()
                 if self._is_due() and not self._blockers():
                     await self.finalize()
             except ChronosError as error:
@@ -154,13 +155,17 @@ class Finalizer:
     def _is_upgraded(self, node: NodeLevel) -> bool:
         return node.level is not None and node.level >= self._supported
 
-    def _is_due(self) -> bool:
-        now_s = trio.current_time()
+    def _note_upgrades(self) -> None:
+        """Keep track of the time since which all nodes have been upgraded."""
         if not all(map(self._is_upgraded, self._nodes())):
             self._upgraded_since_s = None
-            return False
+        elif self._upgraded_since_s is None:
+            self._upgraded_since_s = trio.current_time()
+
+    def _is_due(self) -> bool:
         if self._upgraded_since_s is None:
-            self._upgraded_since_s = now_s
+            return False
+        now_s = trio.current_time()
         interrupted = self._identity.pinned_level >= self._supported
         waited = 0 < self._delay_ms <= (now_s - self._upgraded_since_s) * 1000
         return interrupted or (waited and self._metadata.is_leader)

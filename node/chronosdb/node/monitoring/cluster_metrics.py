@@ -43,7 +43,8 @@ class ReplicaCounts:
         wanted = max(len(info.replicas[partition]), info.settings.get("replication", 1))
         self.in_sync += in_sync
         self.wanted += wanted
-        self.behind += in_sync < wanted
+        if in_sync < wanted:
+            self.behind += 1
         own = len(self.lags) < PARTITIONS_MAX
         for node, nbytes in status.lag.items():
             key = (info.name, str(partition), node) if own else (OTHERS, "", node)

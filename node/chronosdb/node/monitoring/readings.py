@@ -70,7 +70,8 @@ class Reading:
             self.leased += progress.leased
             self.waiting += progress.retrying
             self.dead_letters += progress.dead_letters
-            self.paused += progress.is_paused
+            if progress.is_paused:
+                self.paused += 1
         self.unrelayed += partition.outbox.backlog
         if (oldest := partition.outbox.oldest) is not None:
             self.unrelayed_ms = max(

@@ -108,7 +108,7 @@ class IsrTracker:
         if node not in self.assignment.isr:
             self._changed.set()
 
-    def has_only(self, node: str, lsn: int, now_s: float) -> None:
+    def lower_to(self, node: str, lsn: int, now_s: float) -> None:
         """Lower a replica's recorded synced LSN to `lsn`, if its log has become shorter."""
         if self.synced.get(node, 0) > lsn:
             self.synced[node] = lsn

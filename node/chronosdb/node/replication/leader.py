@@ -372,7 +372,7 @@ class Leadership(Replication, LeaderEpoch):
 
     @override
     def begun(self, node: str, lsn: int) -> None:
-        self._isr.has_only(node, lsn, trio.current_time())
+        self._isr.lower_to(node, lsn, trio.current_time())
 
     @override
     def reached(self, node: str, lsn: int, sent_lsn: int, sent_s: float) -> None:

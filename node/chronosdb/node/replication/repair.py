@@ -243,11 +243,14 @@ class ReadErrorGrace:
         self._fault: ReplicaFault | None = None
         self._since_s = 0.0
 
-    def is_over(self, fault: ReplicaFault) -> bool:
-        """Return whether the grace period for read errors is over, so quarantine may proceed."""
+    def note(self, fault: ReplicaFault) -> None:
+        """Start the grace period, unless it has already started for this fault."""
         if fault is not self._fault:
             self._fault = fault
             self._since_s = trio.current_time()
+
+    def is_over(self, fault: ReplicaFault) -> bool:
+        """Return whether the grace period of a noted fault is over, so quarantine may proceed."""
         unreadable = isinstance(fault, UnreadableRecord) or (
             isinstance(fault, LogCorrupt) and fault.recovery.unreadable
         )

@@ -512,6 +512,7 @@ class Replica:
                 self._call_election()
             return
         must_be_copied = self._open is None or isinstance(fault, CommittedLost)
+        self._read_error_grace.note(fault)
         is_permanent = self._read_error_grace.is_over(fault)
         if not (must_be_copied and is_permanent and await self._try_quarantine(fault)):
             self._call_election()

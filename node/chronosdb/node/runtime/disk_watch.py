@@ -35,7 +35,7 @@ class DiskWatch:
     def __init__(self, read_on_loop: Callable[[Callable[[], None]], None] = operator.call) -> None:
         self._read_on_loop = read_on_loop
         #: The monotonic clock. The node sets it once its event loop runs.
-        self.now_s: Callable[[], float] = float
+        self.now_s: Callable[[], float] = lambda: 0.0
         self._numbers = count()
         #: The start time of each call that has not returned, by a serial number.
         self._began_s: dict[int, float] = {}

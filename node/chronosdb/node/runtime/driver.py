@@ -70,7 +70,7 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
         #: When trio's next pass is due.
         self._pass_s = -inf
         self._turn: Turn = _no_turn
-        self._wall_ns: Callable[[], int] = int
+        self._wall_ns: Callable[[], int] = lambda: 0
         self._failure = Future[Exception]()
 
     async def drive(self, turn: Turn, wall_ns: Callable[[], int]) -> None:

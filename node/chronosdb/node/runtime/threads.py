@@ -148,12 +148,12 @@ class WorkerThreads:
                 Awaiting the exception's `read` completes it.
         """
         call = _Call(read, ())
-        if not (self._has_read_ended() and self._start_read(call, _READ_MS)):
+        if not (self._collect_reader() and self._start_read(call, _READ_MS)):
             raise ReadNeeded(partial(self._complete_read, call))
         call.outcome()
 
-    def _has_read_ended(self) -> bool:
-        """Return whether no slow read is running. If one has just ended, mark its thread idle."""
+    def _collect_reader(self) -> bool:
+        """Mark the thread of a finished slow read as idle. Return whether no slow read is left."""
         if self._reader is not None and not self._is_reader_awaited and self._reader.has_ended(0):
             self._idle.append(self._reader)
             self._reader = None
@@ -180,7 +180,7 @@ class WorkerThreads:
 
     async def _wait_for_reader(self) -> None:
         """Wait, without blocking the event loop, until no slow read is running."""
-        while not self._has_read_ended():
+        while not self._collect_reader():
             assert self._reader is not None
             self._is_reader_awaited = True
             try:

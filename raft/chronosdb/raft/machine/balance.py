@@ -128,7 +128,8 @@ class _Balancer:
         for node in filter(self._racks.__contains__, wanted.held):
             used = sum(self._racks[other] == self._racks[node] for other in kept)
             if used < share or (used == share and extra):
-                extra -= used == share
+                if used == share:
+                    extra -= 1
                 kept.append(node)
         return tuple(kept)
 

@@ -82,7 +82,8 @@ class Ledger:
             self.back_ms = received_ms
         expected = self.expected.get(message_id)
         if expected is not None and self.moved.get(message_id) == event.schedule_ts:
-            self.altered += expected.payload != event.payload
+            if expected.payload != event.payload:
+                self.altered += 1
         elif expected is None or not same(expected, event.payload, event.schedule_ts):
             self.altered += 1
         sent_ms = event.schedule_ts + event.lateness_ms
@@ -102,7 +103,8 @@ class Ledger:
             self.published[result.message_id] = place
         else:
             self.republished += 1
-            self.recognised += result.duplicate and self.published[result.message_id] == place
+            if result.duplicate and self.published[result.message_id] == place:
+                self.recognised += 1
 
     def ack(self, message_ids: Iterable[str], now_ms: int) -> None:
         """Record acks that the node has confirmed."""

@@ -91,7 +91,7 @@ class NodeEndpoints(Endpoints):
         #: Whether the node may currently lead partitions.
         self.has_lease: Callable[[], bool] = lambda: True
         #: Names what is wrong with the node's disk; empty if nothing is.
-        self.disk_fault: Callable[[], str] = str
+        self.disk_fault: Callable[[], str] = lambda: ""
         #: Whether every replica on this node is in sync with its leader.
         self.in_sync: Callable[[], bool] = lambda: True
         #: None while the node is starting.

@@ -27,8 +27,8 @@ class ConnectionState:
     first_unstored: dict[tuple[str, int, int, int], int] = field(default_factory=dict)
     _log_after_s: float = 0.0
 
-    def may_log(self) -> bool:
-        """Tell whether a refusal may be logged now. If so, the next one may not for a second."""
+    def take_log_turn(self) -> bool:
+        """Take the turn to log a refusal, or return False if one was taken in the last second."""
         if (now_s := trio.current_time()) < self._log_after_s:
             return False
         self._log_after_s = now_s + _LOG_INTERVAL_S

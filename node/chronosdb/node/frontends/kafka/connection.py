@@ -105,7 +105,8 @@ class Connection:
                 self._intake.resize(0)
                 del frame
             size = self._frame_size(buffer) if len(buffer) >= 4 else 0
-            if not self._intake.may_continue(len(buffer), size):
+            self._intake.note_progress(len(buffer))
+            if not self._intake.may_continue(size):
                 await self._intake.reserve(size)
         frames.close()
         self._scope.deadline = trio.current_time() + _CLOSE_S

@@ -177,7 +177,7 @@ class _Production:
                 {"batch_index": error.index, "batch_index_error_message": message}
             ]
         # Several clients show only the error code, so the reason also goes to the log.
-        if not isinstance(error, NotFound) and self._call.state.may_log():
+        if not isinstance(error, NotFound) and self._call.state.take_log_turn():
             logger.info("refused Kafka records for topic %s: %s", quoted(topic), printable(message))
 
 

@@ -123,7 +123,7 @@ def _code(
 ) -> ErrorCode:
     """Translate an error, and log its reason, for which the responses have no field."""
     code = refusal_code(error, knows_fenced=knows_fenced) or transaction_code(error)
-    if code is not ErrorCode.not_coordinator and call.state.may_log():
+    if code is not ErrorCode.not_coordinator and call.state.take_log_turn():
         name = quoted(transactional_id)
         reason = printable(error.message)
         logger.info("refused a request of the Kafka transactional id %s: %s", name, reason)

@@ -237,7 +237,9 @@ class Connection:
             message = protocol.next_message()
             if message is None:
                 self._partial_since_s = self._ping_if_slow()
-                if not self._intake.may_continue(*protocol.progress):
+                received, size = protocol.progress
+                self._intake.note_progress(received)
+                if not self._intake.may_continue(size):
                     return self._reserve_frame
                 break
             if self._intake.nbytes:
@@ -358,7 +360,7 @@ class Connection:
             self._outbox.close()
             return
         is_bulk = type(message) in _BULK
-        while is_bulk and self._output.is_tight and not self._outbox.has_room():
+        while is_bulk and self._output.is_tight and not self._outbox.ask_for_room():
             with trio.fail_after(self._options.idle_timeout_s):
                 await self._progress.wait()
         work = await self._requests.handle(message)

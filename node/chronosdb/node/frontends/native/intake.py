@@ -20,11 +20,14 @@ class Intake(Share):
         super().__init__(budget, evict)
         self._received = 0
 
-    def may_continue(self, received: int, size: int) -> bool:
-        """Note the progress of an incomplete frame. If this returns False, await `reserve`."""
+    def note_progress(self, received: int) -> None:
+        """Note how many bytes of an incomplete frame have arrived."""
         if self.nbytes and received >= self._received + STEP_BYTES:
             self._received = received
             self.progressed()
+
+    def may_continue(self, size: int) -> bool:
+        """Return whether a frame of `size` bytes may be read further. If not, await `reserve`."""
         return size <= _SMALL_BYTES or bool(self.nbytes)
 
     async def reserve(self, size: int) -> None:

@@ -58,10 +58,10 @@ class Outbox:
         """Return whether events may be queued for delivery."""
         return not (self.closing or self.held) and (
             (self._budget.used <= self._budget.tight and self._nbytes < _DELIVERY_BYTES)
-            or self.has_room()
+            or self.ask_for_room()
         )
 
-    def has_room(self) -> bool:
+    def ask_for_room(self) -> bool:
         """Return whether the queue and the budget allow more; if not, `on_room` will be called."""
         budget = self._budget
         if self._nbytes >= (_TIGHT_BYTES if budget.is_tight else _DELIVERY_BYTES):

@@ -33,7 +33,7 @@ class CallMemory:
         self._nbytes = 0
         self._waiting: dict[Callable[[], None], None] = {}
 
-    def has_room(self, own_bytes: int, wake: Callable[[], None]) -> bool:
+    def ask_for_room(self, own_bytes: int, wake: Callable[[], None]) -> bool:
         """Tell whether a sender that holds `own_bytes` may pull.
 
         If not, it must ask again when one of its calls ends, or when `wake` is called.

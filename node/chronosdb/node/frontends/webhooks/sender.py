@@ -240,7 +240,7 @@ class WebhookSender:
         """Return the number of calls that may start now."""
         if self._leases.unsettled >= _UNSETTLED_MAX or self._stopping or self.target.paused:
             return 0
-        if not self._memory.has_room(self._bytes, self._changed.set):
+        if not self._memory.ask_for_room(self._bytes, self._changed.set):
             return 0
         return max(self._pace.allowed(trio.current_time()) - self.in_flight, 0)
 

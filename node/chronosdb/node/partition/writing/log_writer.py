@@ -106,6 +106,7 @@ class LogWriter:
         elif seals or not self._log.can_stage(nbytes):
             self._bypass = Bypass.SEGMENT
         elif not journal.has_room(nbytes):
+            journal.note_shortage(nbytes)
             self._bypass = Bypass.JOURNAL_FULL
         else:
             return journal
