@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from chronosdb.raft.machine.balance import Wanted, balanced
+from chronosdb.raft.machine.balance import Wanted, balanced, spread_test
 from chronosdb.raft.machine.placement import place
+from tests.raft.sites import named, sites
 
 
 def cluster(seed):
@@ -29,7 +30,7 @@ def created(racks, topics):
 
 
 def moved(wanted, racks, others=()):
-    placed = balanced(wanted, racks, others)
+    placed = balanced(wanted, sites(racks), others)
     return [one._replace(held=held) for one, held in zip(wanted, placed, strict=True)]
 
 
@@ -64,7 +65,7 @@ def test_a_rebalance_evens_out_hashed_placements_once(seed):
     racks, topics = cluster(seed)
     unracked = dict.fromkeys([*racks, "gone"], "")
     hashed = [
-        Wanted(topic_id, p, place(topic_id, p, unracked, 3), copies)
+        Wanted(topic_id, p, place(topic_id, p, sites(unracked), 3), copies)
         for topic_id, (partitions, copies) in enumerate(topics)
         for p in range(partitions)
     ]
@@ -94,3 +95,20 @@ def test_the_result_is_the_same_in_every_version():
         "n2 n3 n4",
         "n1",
     ]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_machine_gets_two_replicas_of_a_partition(seed):
+    rng = Random(seed)
+    machines = [f"{rng.choice('abc')}{number}" for number in range(rng.randint(1, 6))]
+    where = named(" ".join(f"{one}.{n}" for one in machines for n in range(rng.randint(1, 4))))
+    held = [tuple(rng.sample(sorted(where), min(3, len(where)))) for _ in range(24)]
+    wanted = [Wanted(1, p, replicas, 3) for p, replicas in enumerate(held)]
+    placed = balanced(wanted, where)
+    for replicas in [*placed, *(place(1, p, where, 3) for p in range(24))]:
+        assert len(replicas) == min(3, len(machines))
+        assert len({where[node].machine for node in replicas}) == len(replicas)
+        assert spread_test(where)(replicas)
+    assert gap((replicas[0] for replicas in placed), where) <= 1
+    again = [one._replace(held=replicas) for one, replicas in zip(wanted, placed, strict=True)]
+    assert balanced(again, where) == placed

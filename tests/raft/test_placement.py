@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.raft.machine.placement import evenly, extended, place
+from tests.raft.sites import sites
 
 _racks = st.dictionaries(
     st.sampled_from([f"n{n}" for n in range(9)]),
@@ -23,16 +24,16 @@ GOLDEN = [("n4", "n1", "n3"), ("n3", "n4", "n1"), ("n1", "n4", "n3"), ("n2", "n4
 @given(_racks, _partitions, st.integers(1, 5))
 @settings(deadline=None)
 def test_replicas_are_distinct_and_independent_of_node_order(racks, where, replicas):
-    placed = place(*where, racks, replicas)
+    placed = place(*where, sites(racks), replicas)
     assert len(set(placed)) == len(placed) == min(replicas, len(racks))
     assert set(placed) <= racks.keys()
-    assert placed == place(*where, dict(reversed(racks.items())), replicas)
+    assert placed == place(*where, sites(dict(reversed(racks.items()))), replicas)
 
 
 @given(_racks, _partitions, st.integers(1, 5))
 @settings(deadline=None)
 def test_racks_are_used_evenly(racks, where, replicas):
-    placed = place(*where, racks, replicas)
+    placed = place(*where, sites(racks), replicas)
     used = Counter(racks[node] or node for node in placed)
     available = Counter(rack or node for node, rack in racks.items())
     for rack, count in available.items():
@@ -44,8 +45,8 @@ def test_racks_are_used_evenly(racks, where, replicas):
 @settings(deadline=None)
 def test_removing_a_node_moves_only_its_replicas(racks, where, replicas, data):
     gone = data.draw(st.sampled_from(sorted(racks)))
-    before = set(place(*where, racks, replicas))
-    after = set(place(*where, {n: r for n, r in racks.items() if n != gone}, replicas))
+    before = set(place(*where, sites(racks), replicas))
+    after = set(place(*where, sites({n: r for n, r in racks.items() if n != gone}), replicas))
     assert len(after - before) <= (gone in before)
     assert before - after <= {gone}
 
@@ -53,8 +54,8 @@ def test_removing_a_node_moves_only_its_replicas(racks, where, replicas, data):
 @given(_racks, _partitions, st.integers(1, 4))
 @settings(deadline=None)
 def test_adding_a_replica_keeps_the_existing_ones(racks, where, replicas):
-    fewer = place(*where, racks, replicas)
-    assert place(*where, racks, replicas + 1)[: len(fewer)] == fewer
+    fewer = place(*where, sites(racks), replicas)
+    assert place(*where, sites(racks), replicas + 1)[: len(fewer)] == fewer
 
 
 @given(_racks, _partitions, st.integers(1, 5), st.data())
@@ -63,7 +64,7 @@ def test_extended_keeps_replicas_and_prefers_unused_racks(racks, where, replicas
     kept = tuple(
         data.draw(st.lists(st.sampled_from(sorted(racks)), unique=True, max_size=replicas))
     )
-    chosen = extended(*where, racks, kept, replicas)
+    chosen = extended(*where, sites(racks), kept, replicas)
     assert chosen[: len(kept)] == kept
     assert len(set(chosen)) == len(chosen) == min(replicas, len(racks))
     for node in chosen[len(kept) :]:
@@ -74,13 +75,13 @@ def test_extended_keeps_replicas_and_prefers_unused_racks(racks, where, replicas
 
 def test_leaders_are_spread_evenly():
     racks = {f"n{n}": "" for n in range(5)}
-    leaders = Counter(place(t, p, racks, 3)[0] for t in range(30) for p in range(100))
+    leaders = Counter(place(t, p, sites(racks), 3)[0] for t in range(30) for p in range(100))
     assert all(500 < count < 700 for count in leaders.values())
 
 
 def test_placement_matches_earlier_versions():
     racks = {"n1": "r1", "n2": "r1", "n3": "r2", "n4": ""}
-    assert [place(7, p, racks, 3) for p in range(4)] == GOLDEN
+    assert [place(7, p, sites(racks), 3) for p in range(4)] == GOLDEN
 
 
 def test_single_replica_placement_matches_earlier_versions():

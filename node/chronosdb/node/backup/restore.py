@@ -30,6 +30,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, SortedMap, TopicInfo
 from chronosdb.raft.machine.placement import place
+from chronosdb.raft.machine.sites import sites_of
 from chronosdb.raft.offline import install_view
 from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
 from chronosdb.wal.importing import import_log
@@ -147,7 +148,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
         NodeInfo(name, "", 0, peer_address=str(address), state=NodeState.FENCED)
         for name, address in sorted(config.initial_cluster)
     ] or [NodeInfo(node_id, "", 0)]
-    racks = {node.node: "" for node in nodes}
+    sites = sites_of(nodes)
     topics = view.topics
     if config.in_cluster or view.voters:
         topics = {
@@ -156,7 +157,7 @@ def _placed(view: ClusterView, manifest: Manifest, config: Config, node_id: str)
     return reassign(
         replace(view, topics=topics),
         nodes,
-        lambda topic, index: place(topic.id, index, racks, _replication(topic)),
+        lambda topic, index: place(topic.id, index, sites, _replication(topic)),
         {(one.log.topic_id, one.log.partition): one.end.epoch for one in manifest.logs},
     )
 

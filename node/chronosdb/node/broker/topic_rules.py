@@ -9,14 +9,15 @@ from typing import Final
 from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.partition.partition import policy_for
 from chronosdb.node.replication.quorum import default_min_insync
-from chronosdb.raft import ClusterView, CreateTopic, GroupInfo, NodeState, SortedMap, TopicInfo
+from chronosdb.raft import ClusterView, CreateTopic, GroupInfo, SortedMap, TopicInfo
 from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
+from chronosdb.raft.machine.sites import count_machines, describe_size, live_sites
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.limits import MAX_NAME_CHARS
 from chronosdb.wire.units import format_duration
 
-#: The default replication factor in a cluster with at least this many nodes.
+#: The default replication factor in a cluster with at least this many machines.
 DEFAULT_REPLICATION: Final = 3
 #: A group has a cursor in each partition of its topic. An idle one takes up to 8 KB on the leader,
 #: and 1 KB on a follower. Its first delivery adds 2 KB for the roster.
@@ -99,21 +100,21 @@ def check_standalone(settings: Mapping[str, int]) -> None:
 def with_replication(command: CreateTopic, cluster: ClusterView, replication: int) -> CreateTopic:
     """Return the create-topic command with its replication factor filled in, as clusters require.
 
-    `replication` is the node's default; 0 means one replica per node, up to 3.
+    `replication` is the node's default; 0 means one replica per machine, up to 3.
 
     Raises:
         InvalidArgument: too few nodes are alive, or `min_insync` exceeds the replication factor.
     """
     known = cluster.topics.get(command.name)
-    alive = sum(node.state is NodeState.ALIVE for node in cluster.nodes.values())
+    alive = live_sites(cluster.nodes)
     wanted = command.settings.get("replication")
     if wanted is None:
         # Keep an existing topic's factor, even if the cluster has grown since.
         current = None if known is None else known.settings.get("replication")
         wanted = current or replication or _default_replication(cluster)
-    elif known is None and wanted > alive:
+    elif known is None and wanted > count_machines(alive):
         raise InvalidArgument(
-            f"replication is {wanted}, but {alive} nodes are alive: use fewer replicas, or start"
+            f"replication is {wanted}, but {describe_size(alive)} are alive: use fewer replicas, or start"
             " more nodes (`chronos cluster status` shows them)",
             details={"setting": "replication"},
         )
@@ -147,8 +148,8 @@ def exists_as_requested(command: CreateTopic, cluster: ClusterView) -> bool:
 
 
 def _default_replication(cluster: ClusterView) -> int:
-    nodes = sum(not node.has_left for node in cluster.nodes.values())
-    return max(1, min(DEFAULT_REPLICATION, nodes))
+    machines = {node.machine_name for node in cluster.nodes.values() if not node.has_left}
+    return max(1, min(DEFAULT_REPLICATION, len(machines)))
 
 
 def _check_retention(settings: Mapping[str, int], defaults: PartitionDefaults) -> None:

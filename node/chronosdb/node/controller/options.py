@@ -30,7 +30,7 @@ class ControllerOptions:
 
     #: Reassignments to a node are replanned after it has been down this long.
     gone_ms: int = 60_000
-    #: Whether replicas move to a new node without an operator's request.
+    #: Whether replicas move to a new node, or to spread them better, without an operator's request.
     auto_rebalance: bool = False
 
     def __post_init__(self) -> None:

@@ -14,7 +14,7 @@ from chronosdb.node.controller.election_rules import Key, PartitionLeadership, c
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.controller.voters import next_voter, removed_voter
+from chronosdb.node.controller.voters import next_change
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import ClusterView, Move, NodeState
@@ -99,16 +99,22 @@ class Reassigner:
             self._seen = inputs
 
     def _automatic_moves(self, view: ClusterView, settled: frozenset[str]) -> list[Move]:
-        """Plan a rebalance for new nodes. It waits for any that is down, which would lose replicas."""
-        if not self._options.auto_rebalance or settled == self._balanced:
+        """Plan a rebalance for new nodes, or for partitions that are crowded into few domains.
+
+        It waits for any node that is down, which would lose replicas.
+        """
+        if not self._options.auto_rebalance:
             return []
         states = NodeState.ALIVE, NodeState.FENCED
         if settled != {name for name, node in view.nodes.items() if node.state in states}:
             return []
-        if moves := reassignment_plan.rebalanced_for_newcomers(view):
-            logger.info("auto_rebalance is moving %d partitions for new nodes", len(moves))
-        else:
+        if settled != self._balanced:
+            if moves := reassignment_plan.rebalanced_for_newcomers(view):
+                logger.info("auto_rebalance is moving %d partitions for new nodes", len(moves))
+                return moves
             self._balanced = settled
+        if moves := reassignment_plan.respread(view):
+            logger.info("auto_rebalance is spreading %d partitions over more domains", len(moves))
         return moves
 
     def _select_transfers(
@@ -165,13 +171,12 @@ class Reassigner:
                 )
                 await self._metadata.transfer(successors[0], once=True)
                 return
-            gone = removed_voter(view)
-            voter = next_voter(view, eligibility, self._options.voters)
-            if gone is not None:
-                await self._metadata.change_voters(remove=gone)
-            elif voter is not None:
-                await self._metadata.change_voters(add=voter)
-                logger.info("node %s is now a Raft voter", voter)
+            change = next_change(view, eligibility, self._me, self._options.voters)
+            if change is not None:
+                await self._metadata.change_voters(add=change.add, remove=change.remove)
+                role = "now" if change.add else "no longer"
+                logger.info("node %s is %s a Raft voter", change.add or change.remove, role)
+                self._votes_s = 0.0  # An even count is fragile, so take the next step soon.
         except ChronosError as error:
             if str(error) != self._why:
                 self._why = str(error)

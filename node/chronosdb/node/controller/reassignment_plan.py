@@ -10,7 +10,7 @@ from the ISR, and then they are dropped. A move therefore never reduces redundan
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Final
@@ -19,8 +19,9 @@ from chronosdb.node.controller.election_rules import PartitionLeadership, leader
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.replication.quorum import quorum
 from chronosdb.raft import NO_LEADER, ClusterView, Move, NodeState, PartitionChange, TopicInfo
-from chronosdb.raft.machine.balance import Wanted, balanced
+from chronosdb.raft.machine.balance import Wanted, balanced, spread_test
 from chronosdb.raft.machine.placement import extended, place
+from chronosdb.raft.machine.sites import Sites, count_machines, live_sites, sites_of
 
 #: The states of nodes that must give up all replicas.
 LEAVING: Final = frozenset({NodeState.DRAINING, NodeState.LOST})
@@ -66,9 +67,9 @@ class _Place:
         """The minimum number of replicas that a reassignment must leave the partition with."""
         return min(self.copies, len(self.bound_for))
 
-    def best(self, racks: Mapping[str, str]) -> tuple[str, ...]:
-        """Return the partition's ideal replica nodes. `racks` maps each candidate to its rack."""
-        return place(self.topic.id, self.partition, racks, self.copies)
+    def best(self, sites: Sites) -> tuple[str, ...]:
+        """Return the partition's ideal replicas among the nodes in `sites`."""
+        return place(self.topic.id, self.partition, sites, self.copies)
 
     def to(self, target: tuple[str, ...]) -> Move:
         return Move(self.topic.name, self.partition, target)
@@ -90,40 +91,33 @@ def _places(view: ClusterView) -> Iterator[_Place]:
             yield _Place(view, topic, p)
 
 
-def eligible_racks(view: ClusterView) -> dict[str, str]:
-    """Return the rack of each node that may receive replicas."""
-    return {n.node: n.rack for n in view.nodes.values() if n.state is NodeState.ALIVE}
-
-
 def needed_moves(view: ClusterView, gone: Collection[str] = ()) -> list[Move]:
     """List the new reassignments needed to drain nodes and to meet replication factors.
 
     Nodes in `gone` have been down too long, and are replaced as targets.
     """
-    racks = eligible_racks(view)
+    sites = live_sites(view.nodes)
     leaving = {n.node for n in view.nodes.values() if n.state in LEAVING}
     moves = []
     for one in _places(view):
         # A target that is down and not yet in sync can be replaced.
         lost = {node for node in gone if node not in one.isr and one.topic.target(one.partition)}
-        target = _without(one, leaving | lost, racks)
+        target = _without(one, leaving | lost, sites)
         # A draining node keeps its replicas if too few other nodes exist.
         if one.replicas and target != one.bound_for and len(target) >= one.enough:
             moves.append(one.to(target))
     return moves
 
 
-def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) -> tuple[str, ...]:
+def _without(one: _Place, leaving: Collection[str], sites: Sites) -> tuple[str, ...]:
     """Return a partition's target replicas, with the `leaving` nodes replaced by available ones."""
     remaining = tuple(node for node in one.bound_for if node not in leaving)
     if remaining == one.bound_for and len(remaining) == one.copies:
         return remaining  # The common case needs no placement.
     if len(remaining) > one.copies:
         return _fewer(one, remaining)
-    nodes = one.view.nodes
-    known = {node: nodes[node].rack for node in remaining} | {
-        node: rack for node, rack in racks.items() if node not in leaving
-    }
+    candidates = [node for node in sites if node not in leaving]
+    known = sites_of(one.view.nodes[node] for node in (*remaining, *candidates))
     new = list(
         extended(one.topic.id, one.partition, known, remaining, one.copies)[len(remaining) :]
     )
@@ -133,13 +127,21 @@ def _without(one: _Place, leaving: Collection[str], racks: Mapping[str, str]) ->
 
 
 def _fewer(one: _Place, remaining: tuple[str, ...]) -> tuple[str, ...]:
-    """Drop surplus replicas: out-of-sync first, then least preferred, never the leader."""
-    spare = sorted(
-        (node for node in remaining if node != one.topic.leaders[one.partition]),
-        key=lambda node: (node in one.isr, -remaining.index(node)),
-    )
-    dropped = set(spare[: max(0, len(remaining) - one.copies)])
-    return tuple(node for node in remaining if node not in dropped)
+    """Drop surplus replicas, but never the leader.
+
+    Those that share a machine go first, then those that are out of sync, then the least preferred.
+    """
+    kept = list(remaining)
+    machines = {node: one.view.nodes[node].machine_name for node in kept}
+
+    def worth(node: str) -> tuple[bool, bool, int]:
+        is_alone = sum(machines[other] == machines[node] for other in kept) == 1
+        return is_alone, node in one.isr, -remaining.index(node)
+
+    while len(kept) > one.copies:
+        followers = (node for node in kept if node != one.topic.leaders[one.partition])
+        kept.remove(min(followers, key=worth))
+    return tuple(kept)
 
 
 def rebalanced(view: ClusterView) -> list[Move]:
@@ -147,16 +149,17 @@ def rebalanced(view: ClusterView) -> list[Move]:
 
     A partition stays as it is if the move would cost it a replica.
     """
-    racks = eligible_racks(view)
+    sites = live_sites(view.nodes)
+    machines = count_machines(sites)
     places = []
     stuck = []
     for one in _places(view):
-        if one.replicas and len(racks) >= min(one.copies, len(one.replicas)):
+        if one.replicas and machines >= min(one.copies, len(one.replicas)):
             places.append(one)
         else:
             stuck.append(one.bound_for)
     targets = balanced(
-        [Wanted(*one.key, one.bound_for, one.copies) for one in places], racks, stuck
+        [Wanted(*one.key, one.bound_for, one.copies) for one in places], sites, stuck
     )
     return [one.to(to) for one, to in zip(places, targets, strict=True) if to != one.bound_for]
 
@@ -174,6 +177,23 @@ def rebalanced_for_newcomers(view: ClusterView) -> list[Move]:
     return moves if any(share > 2 * held[node] for node, share in shares.items()) else []
 
 
+def respread(view: ClusterView) -> list[Move]:
+    """List the moves for the partitions that could be spread over more machines or racks."""
+    sites = live_sites(view.nodes)
+    is_spread = spread_test(sites)
+    machines = count_machines(sites)
+    crowded = []
+    others = []
+    for one in _places(view):
+        can_move = sites.keys() >= set(one.bound_for) and machines >= len(one.bound_for)
+        if can_move and not is_spread(one.bound_for):
+            crowded.append(one)
+        else:
+            others.append(one.bound_for)
+    wanted = [Wanted(*one.key, one.bound_for, len(one.bound_for)) for one in crowded]
+    return [one.to(to) for one, to in zip(crowded, balanced(wanted, sites, others), strict=True)]
+
+
 def cancelled(view: ClusterView) -> list[Move]:
     """List the moves that cancel all reassignments, keeping old replicas and dropping new ones."""
     moving = [one for one in _places(view) if one.topic.target(one.partition)]
@@ -182,18 +202,29 @@ def cancelled(view: ClusterView) -> list[Move]:
 
 def initial_placements(view: ClusterView, assignable: Collection[str]) -> list[PartitionChange]:
     """Assign replicas to the partitions that were created while no node was available."""
-    racks = {node: rack for node, rack in eligible_racks(view).items() if node in assignable}
-    empty = [(one, one.best(racks)) for one in _places(view) if not one.replicas]
+    sites = {node: site for node, site in live_sites(view.nodes).items() if node in assignable}
+    empty = [(one, one.best(sites)) for one in _places(view) if not one.replicas]
     return [one.altered(placed, placed) for one, placed in empty if placed]
 
 
 def immovable(view: ClusterView, node: str) -> TopicInfo | None:
     """Return a topic that blocks draining `node` because no other node can take its replica."""
-    racks = eligible_racks(view)
+    sites = live_sites(view.nodes)
     for one in _places(view):
-        if node in one.bound_for and len(_without(one, {node}, racks)) < one.enough:
+        if node in one.bound_for and len(_without(one, {node}, sites)) < one.enough:
             return one.topic
     return None
+
+
+def drained(view: ClusterView, nodes: Collection[str]) -> list[tuple[TopicInfo, tuple[str, ...]]]:
+    """Return each partition's topic and the replicas that it will have once `nodes` are drained."""
+    sites = live_sites(view.nodes)
+    leaving = {*nodes, *(info.node for info in view.nodes.values() if info.state in LEAVING)}
+    outcomes = []
+    for one in _places(view):
+        target = _without(one, leaving, sites)
+        outcomes.append((one.topic, target if len(target) >= one.enough else one.bound_for))
+    return outcomes
 
 
 def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionChange]]:
@@ -202,7 +233,7 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
     Return two lists: ordinary reassignments, and unclean leader changes for partitions that have
     lost a majority of their ISR. The latter may lose acknowledged records.
     """
-    racks = {name: rack for name, rack in eligible_racks(view).items() if name != node}
+    sites = {name: site for name, site in live_sites(view.nodes).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
     moves = []
     losses = []
@@ -214,11 +245,11 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
         # is last.
         successors = tuple(other for other in one.replicas if other not in given_up)
         if len(one.isr) - len(left) < quorum(len(one.isr)):
-            moves.append(one.to(_without(one, given_up, racks)))
+            moves.append(one.to(_without(one, given_up, sites)))
         elif left:
             # An election finds the best remaining log.
             losses.append(replace(one.altered(successors, left), leader=NO_LEADER, unclean=True))
-        elif successors := successors or one.best(racks):
+        elif successors := successors or one.best(sites):
             losses.append(replace(one.altered(successors, successors[:1]), unclean=True))
     return moves, losses
 

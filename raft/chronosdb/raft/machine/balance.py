@@ -2,7 +2,8 @@
 
 The state machine calls this from feature level 3 on, so a change of its results needs a new level.
 
-Partitions keep the replicas that they have, as far as racks allow. Leaderships then move from fuller
+No partition has two replicas on one machine. Partitions keep the replicas that they have, as far as
+that and the racks allow. Leaderships then move from fuller
 to emptier nodes until any two nodes differ by at most one, in each topic and overall. Followers move
 in the same way, but only where that keeps a partition spread over the racks.
 """
@@ -10,13 +11,14 @@ in the same way, but only where that keeps a partition spread over the racks.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from typing import NamedTuple, TypeAlias, final
 
 from chronosdb.raft.machine.placement import score
+from chronosdb.raft.machine.sites import Sites, count_machines
 
 #: The nodes of a partition, preferred leader first.
 Replicas: TypeAlias = tuple[str, ...]
@@ -32,16 +34,22 @@ class Wanted(NamedTuple):
 
 
 def balanced(
-    wanted: Iterable[Wanted], racks: Mapping[str, str], others: Sequence[Replicas] = ()
+    wanted: Iterable[Wanted], sites: Sites, others: Sequence[Replicas] = ()
 ) -> list[Replicas]:
-    """Return the replicas for each of `wanted`, on the nodes of `racks` (node → rack).
+    """Return the replicas for each of `wanted`, on the nodes in `sites`.
 
-    The partitions in `others` stay where they are, but count towards their nodes' totals. A node
-    with an empty rack counts as its own rack. Balancing the result again changes nothing.
+    The partitions in `others` stay where they are, but count towards their nodes' totals. A machine
+    without a rack counts as its own rack. Balancing the result again changes nothing.
     """
-    if not racks:
+    if not sites:
         return [() for _ in wanted]
-    return _Balancer(racks, others).run(wanted)
+    return _Balancer(sites, others).run(wanted)
+
+
+def spread_test(sites: Sites) -> Callable[[Replicas], bool]:
+    """Return a function that tells whether replicas use the machines and racks as well as possible."""
+    balancer = _Balancer(sites, ())
+    return cache(lambda held: balancer.kept(held, len(held)) == held)
 
 
 @final
@@ -80,13 +88,16 @@ class _Partition:
 
 @final
 class _Balancer:
-    def __init__(self, racks: Mapping[str, str], others: Sequence[Replicas]) -> None:
+    def __init__(self, sites: Sites, others: Sequence[Replicas]) -> None:
         numbers: dict[tuple[str, str], int] = {}
         self._racks = {
-            node: numbers.setdefault((rack, "" if rack else node), len(numbers))
-            for node, rack in sorted(racks.items())
+            node: numbers.setdefault(site.outer, len(numbers))
+            for node, site in sorted(sites.items())
         }
-        self._rack_sizes = Counter(self._racks.values())
+        self._machines = {node: site.machine for node, site in sites.items()}
+        self._machine_count = count_machines(sites)
+        #: The number of machines in each rack.
+        self._rack_sizes = Counter(site.outer for site in set(sites.values()))
         self._cluster = _Scope(
             _Tally(replicas[0] for replicas in others if replicas),
             _Tally(chain.from_iterable(others)),
@@ -96,12 +107,12 @@ class _Balancer:
         topics: defaultdict[int, _Scope] = defaultdict(lambda: _Scope(_Tally(), _Tally()))
         partitions = [_Partition(one, topics[one.topic_id]) for one in wanted]
         for one in partitions:
-            self._assign(one, self._kept(one.wanted))
+            self._assign(one, self.kept(one.wanted.held, one.wanted.copies))
         for one in partitions:
             if not one.replicas:
                 self._add_leader(one)
         for one in partitions:
-            while len(one.replicas) < min(one.wanted.copies, len(self._racks)):
+            while len(one.replicas) < min(one.wanted.copies, self._machine_count):
                 self._add_follower(one)
         # Each move lowers a topic's sum of squared counts, or keeps it and lowers the cluster's.
         scopes = [*topics.values(), self._cluster]
@@ -116,16 +127,18 @@ class _Balancer:
             del one.topic  # The topic refers to its partitions.
         return [one.replicas for one in partitions]
 
-    def _kept(self, wanted: Wanted) -> Replicas:
-        """Return the present replicas that can be part of an even spread over the racks."""
-        # Each rack gets `share` replicas if it has the nodes, and `extra` racks get one more.
+    def kept(self, held: Replicas, copies: int) -> Replicas:
+        """Return those of the replicas `held` that can be part of an even spread over the racks."""
+        # Each rack gets `share` replicas if it has the machines, and `extra` racks get one more.
         share = 0
-        extra = min(wanted.copies, len(self._racks))
+        extra = min(copies, self._machine_count)
         while extra > (larger := sum(size > share for size in self._rack_sizes.values())):
             share = share + 1
             extra = extra - larger
         kept: list[str] = []
-        for node in filter(self._racks.__contains__, wanted.held):
+        for node in filter(self._racks.__contains__, held):
+            if not self._has_own_machine(node, kept):
+                continue
             used = sum(self._racks[other] == self._racks[node] for other in kept)
             if used < share or (used == share and extra):
                 if used == share:
@@ -138,8 +151,12 @@ class _Balancer:
         self._assign(one, (self._emptiest(one, self._racks, tallies),))
 
     def _add_follower(self, one: _Partition) -> None:
-        racks = self._racks.items()
-        free = {node: one.racks.count(rack) for node, rack in racks if node not in one.replicas}
+        taken = {self._machines[node] for node in one.replicas}
+        free = {
+            node: one.racks.count(rack)
+            for node, rack in self._racks.items()
+            if self._machines[node] not in taken
+        }
         least = min(free.values())
         nodes = [node for node, count in free.items() if count == least]
         node = self._emptiest(one, nodes, (one.topic.replicas, self._cluster.replicas))
@@ -184,7 +201,7 @@ class _Balancer:
         return False
 
     def _fullest_replaceable(self, one: _Partition, new: str) -> str:
-        """Choose the replica that `new` replaces. Its rack has one, or else any will do."""
+        """Choose the replica that `new` replaces. It is in the same machine or rack, if one is."""
         return max(
             (node for node in one.replicas if self._can_replace(one, node, new)),
             key=lambda node: (one.topic.replicas.count[node], self._cluster.replicas.count[node]),
@@ -200,11 +217,16 @@ class _Balancer:
         return False
 
     def _can_replace(self, one: _Partition, old: str, new: str) -> bool:
-        """Tell whether the partition would still use the racks evenly with `new` for `old`."""
+        """Tell whether the partition would still be spread as well with `new` for `old`."""
         left = self._racks[old]
         entered = self._racks[new]
         fits = left == entered or one.racks.count(left) > one.racks.count(entered)
-        return fits and new not in one.replicas
+        staying = (node for node in one.replicas if node != old)
+        return fits and new != old and self._has_own_machine(new, staying)
+
+    def _has_own_machine(self, node: str, others: Iterable[str]) -> bool:
+        """Tell whether none of the `others` is on a node's machine."""
+        return self._machines[node] not in map(self._machines.__getitem__, others)
 
     def _assign(self, one: _Partition, replicas: Replicas) -> None:
         for scope in (one.topic, self._cluster):

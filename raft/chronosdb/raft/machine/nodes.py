@@ -41,11 +41,6 @@ class Nodes:
             self._view = MappingProxyType(dict(self._nodes))
         return self._view
 
-    def racks(self) -> dict[str, str]:
-        """Return the rack of each node that can take new replicas."""
-        alive = (n for n in self._nodes.values() if n.state is NodeState.ALIVE)
-        return {n.node: n.rack for n in alive}
-
     def may_hold(self, node: str) -> bool:
         """Return whether a node may host replicas: it is known and not removed."""
         known = self._nodes.get(node)

@@ -8,39 +8,35 @@ see `balance`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from hashlib import blake2b
 
+from chronosdb.raft.machine.sites import Sites
 
-def place(
-    topic_id: int, partition: int, racks: Mapping[str, str], replicas: int
-) -> tuple[str, ...]:
-    """Choose up to `replicas` nodes from `racks` (node → rack), preferred leader first.
 
-    Replicas are spread evenly over racks. A node with an empty rack counts as its own rack.
+def place(topic_id: int, partition: int, sites: Sites, replicas: int) -> tuple[str, ...]:
+    """Choose up to `replicas` of the nodes in `sites`, preferred leader first.
+
+    No two are on one machine, and they are spread evenly over the racks.
     """
     assert replicas >= 1, replicas
-    return extended(topic_id, partition, racks, (), replicas)
+    return extended(topic_id, partition, sites, (), replicas)
 
 
 def extended(
-    topic_id: int,
-    partition: int,
-    racks: Mapping[str, str],
-    kept: Sequence[str],
-    replicas: int,
+    topic_id: int, partition: int, sites: Sites, kept: Sequence[str], replicas: int
 ) -> tuple[str, ...]:
-    """Add nodes to the replica list `kept`, up to `replicas`, preferring the least used racks."""
-    scores = {node: score(topic_id, partition, node) for node in racks}
-    others = sorted(racks.keys() - set(kept), key=lambda n: (scores[n], n), reverse=True)
+    """Add nodes of further machines to the replica list `kept`, preferring the least used racks."""
+    ranked = sorted(sites, key=lambda node: (score(topic_id, partition, node), node), reverse=True)
     chosen = list(kept)
-    used = Counter(racks[node] for node in chosen)
-    while others and len(chosen) < replicas:
-        # A node without a rack is its own rack. On ties, `min` picks the highest-ranked node.
-        node = min(others, key=lambda n: used[racks[n]] if racks[n] else 0)
-        others.remove(node)
-        chosen.append(node)
-        used[racks[node]] += 1
+    while len(chosen) < replicas:
+        machines = {sites[node].machine for node in chosen}
+        others = [node for node in ranked if sites[node].machine not in machines]
+        if not others:
+            break
+        used = Counter(sites[node].outer for node in chosen)
+        uses = [used[sites[node].outer] for node in others]
+        chosen.append(others[uses.index(min(uses))])  # On a tie, this is the highest-ranked node.
     return tuple(chosen)
 
 

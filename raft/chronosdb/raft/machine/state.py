@@ -54,6 +54,7 @@ from chronosdb.raft.machine.settings import (
     frozen,
     settings_problem,
 )
+from chronosdb.raft.machine.sites import live_sites
 from chronosdb.raft.machine.topics import Topics, missing_topic
 from chronosdb.raft.machine.view import ClusterView
 from chronosdb.raft.machine.voters import Voters, change_problem
@@ -92,8 +93,8 @@ class ClusterState:
         self._appliers: dict[type, Callable[[Any], Result]] = {
             CreateTopic: self._create_topic,
             DeleteTopic: self._delete_topic,
-            SetReplication: lambda c: self._topics.set_replication(c, self._nodes.racks()),
-            UpdateTopic: lambda c: self._topics.update(c, self._nodes.racks()),
+            SetReplication: lambda c: self._topics.set_replication(c, live_sites(self._nodes.view)),
+            UpdateTopic: lambda c: self._topics.update(c, live_sites(self._nodes.view)),
             **dict.fromkeys(GROUP_COMMANDS, self._change_groups),
             **dict.fromkeys(NODE_COMMANDS, self._change_nodes),
             ChangeVoters: self._change_voters,
@@ -193,8 +194,8 @@ class ClusterState:
         return self._appliers.get(type(command), self._change_schedules)(command)
 
     def _create_topic(self, c: CreateTopic) -> Result:
-        racks = self._nodes.racks()
-        return self._topics.create(c, self._index, self.clock_ms, racks, self._settings)
+        sites = live_sites(self._nodes.view)
+        return self._topics.create(c, self._index, self.clock_ms, sites, self._settings)
 
     def _delete_topic(self, c: DeleteTopic) -> Result:
         result = self._topics.delete(c)

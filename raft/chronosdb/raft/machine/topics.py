@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 from chronosdb.raft import limits
 from chronosdb.raft.machine.balance import Replicas, Wanted, balanced
@@ -35,10 +35,9 @@ from chronosdb.raft.machine.partitions import (
 from chronosdb.raft.machine.placement import evenly, place
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import TOPIC_SETTINGS, Settings, frozen, settings_problem
+from chronosdb.raft.machine.sites import Sites, count_machines, describe_size
 from chronosdb.raft.machine.view import NO_LEADER, TopicInfo
 
-#: Racks of the nodes that may be given partitions, by node.
-Racks: TypeAlias = Mapping[str, str]
 #: Former settings kept for each topic, besides the original ones.
 _RECENT_SETTINGS = 8
 
@@ -66,7 +65,7 @@ class Topics:
         return self._topics.get(name)
 
     def create(
-        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, cluster: Settings
+        self, c: CreateTopic, index: int, now_ms: int, sites: Sites, cluster: Settings
     ) -> Result:
         """Create a topic. `cluster` holds the cluster's settings.
 
@@ -84,26 +83,26 @@ class Topics:
         topic = self._topics.get(c.name)
         if topic is not None:
             return _existing(topic, c)
-        if len(racks) < c.fewest:
-            return _too_few(len(racks), c.fewest)
+        if count_machines(sites) < c.fewest:
+            return _too_few(sites, c.fewest)
         if len(self._topics) >= limits.TOPICS_MAX:
             return too_many("topics", limits.TOPICS_MAX)
         if self._partition_count + c.partitions > limits.PARTITIONS_MAX:
             return too_many("partitions in all topics", limits.PARTITIONS_MAX)
-        placed = self._placed(c.partitions, racks, replication, cluster.get(LEVEL_SETTING, 0))
+        placed = self._placed(c.partitions, sites, replication, cluster.get(LEVEL_SETTING, 0))
         return self._add(c, index, now_ms, placed)
 
     def _placed(
-        self, partitions: int, racks: Racks, replication: int, level: int
+        self, partitions: int, sites: Sites, replication: int, level: int
     ) -> tuple[Replicas, ...]:
         """Choose the replicas of the next topic."""
-        if level >= FeatureLevel.V3 and len(racks) > 1:
+        if level >= FeatureLevel.V3 and len(sites) > 1:
             wanted = [Wanted(self.next_id, p, (), replication) for p in range(partitions)]
             others = [held for topic in self._topics.values() for held in topic.replicas]
-            return tuple(balanced(wanted, racks, others))
-        if replication == 1 and racks:
-            return tuple((node,) for node in evenly(self.next_id, partitions, racks))
-        return tuple(place(self.next_id, p, racks, replication) for p in range(partitions))
+            return tuple(balanced(wanted, sites, others))
+        if replication == 1 and sites:
+            return tuple((node,) for node in evenly(self.next_id, partitions, sites))
+        return tuple(place(self.next_id, p, sites, replication) for p in range(partitions))
 
     def _add(self, c: CreateTopic, index: int, now_ms: int, placed: tuple[Replicas, ...]) -> Result:
         topic_id = self.next_id
@@ -139,15 +138,15 @@ class Topics:
         self._view = None
         return Result(Status.OK, id=topic.id)
 
-    def set_replication(self, c: SetReplication, racks: Racks) -> Result:
+    def set_replication(self, c: SetReplication, sites: Sites) -> Result:
         """Set a topic's desired replication factor, without changing its replicas."""
         topic = self._topics.get(c.topic)
         if topic is None:
             return missing_topic(c.topic)
         settings = frozen({**topic.settings, "replication": c.replication})
-        return self._change_settings(topic, settings, topic.former_settings, racks, c.replication)
+        return self._change_settings(topic, settings, topic.former_settings, sites, c.replication)
 
-    def update(self, c: UpdateTopic, racks: Racks) -> Result:
+    def update(self, c: UpdateTopic, sites: Sites) -> Result:
         """Replace a topic's settings and remember the former ones."""
         topic = self._topics.get(c.name)
         if topic is None or topic.id != c.id:
@@ -161,14 +160,14 @@ class Topics:
         replication = c.settings.get("replication", 1)
         # Other settings may change while nodes are down.
         needed = 0 if replication == topic.settings.get("replication", 1) else replication
-        return self._change_settings(topic, frozen(c.settings), former, racks, needed)
+        return self._change_settings(topic, frozen(c.settings), former, sites, needed)
 
     def _change_settings(
         self,
         topic: TopicInfo,
         settings: Settings,
         former: tuple[Settings, ...],
-        racks: Racks,
+        sites: Sites,
         nodes_needed: int,
     ) -> Result:
         problem = settings_problem(settings, TOPIC_SETTINGS) or _insync_problem(
@@ -176,9 +175,9 @@ class Topics:
         )
         if problem:
             return Result(Status.INVALID, problem)
-        if nodes_needed > max(len(racks), *map(len, topic.replicas)):
+        if nodes_needed > max(count_machines(sites), *map(len, topic.replicas)):
             detail = (
-                f"replication={nodes_needed}, but {len(racks)} nodes are alive: add nodes first"
+                f"replication={nodes_needed}, but {describe_size(sites)} are alive: add nodes first"
             )
             return Result(Status.LIMIT, detail)
         if settings != topic.settings:
@@ -297,10 +296,12 @@ def too_many(what: str, most: int) -> Result:
     return Result(Status.LIMIT, f"at most {most:,} {what}; delete some first")
 
 
-def _too_few(nodes: int, fewest: int) -> Result:
+def _too_few(sites: Sites, fewest: int) -> Result:
+    machines = count_machines(sites)
+    unit = "nodes" if machines == len(sites) else "machines"
     detail = (
-        f"the topic needs {fewest} available nodes to survive a disk loss, but has {nodes}: start "
-        "the nodes that are down, or end a drain"
+        f"the topic needs {fewest} available {unit} to survive a disk loss, but has {machines}:"
+        " start the nodes that are down, or end a drain"
     )
     return Result(Status.NOT_NOW, detail)
 
