@@ -56,6 +56,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--mishaps", is_flag=True, help="Inject only wrong clocks, missing volumes and restores."
 )
+@click.option(
+    "--machines", is_flag=True, help="Add, remove and lose whole machines and racks instead."
+)
 def main(
     *,
     seed: int | None,
@@ -74,10 +77,13 @@ def main(
     sick_disks: bool,
     slow_nodes: bool,
     mishaps: bool,
+    machines: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
         raise click.UsageError("pass either --seed N or --seeds A..B")
+    if machines and nodes == "1":
+        raise click.UsageError("--machines needs a cluster: add --nodes 3")
     run_one = partial(
         run,
         trouble_s=trouble,
@@ -90,6 +96,7 @@ def main(
         sick_disks=sick_disks,
         slow_nodes=slow_nodes,
         mishaps=mishaps,
+        machines=machines,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -105,7 +112,7 @@ def main(
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
-    options += " --entrances" * entrances
+    options += " --entrances" * entrances + " --machines" * machines
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

@@ -20,6 +20,7 @@ from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
 from tests.proof.pipeline import STAGES
+from tests.simulation import domains
 from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher, Withdrawer
 from tests.simulation.ending import Ending
 from tests.simulation.entrances import EntrancesWorkload
@@ -80,6 +81,7 @@ def run(
     sick_disks: bool = False,
     slow_nodes: bool = False,
     mishaps: bool = False,
+    machines: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -101,6 +103,7 @@ def run(
             if slow_nodes:
                 config = replace(config, faults={SLOW_NODE: trouble_s / 10})
             config = with_mishaps(config, seed) if mishaps else config
+            config = domains.with_machines(config, seed) if machines else config
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))
@@ -154,7 +157,10 @@ async def _live(
         world = World(seed, config, clock, trace, nursery)
         trace.say("seed", seed, world.swarm)
         try:
-            await (scenario if config.mishaps else _scenario)(world, trouble_s)
+            if config.machines:
+                await domains.scenario(world, trouble_s)
+            else:
+                await (scenario if config.mishaps else _scenario)(world, trouble_s)
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             world.violation("".join(format_exception(error)))
         for computer in world.computers:

@@ -119,6 +119,8 @@ class Swarm:
     entrances: bool = False
     #: Whether the run is one of `mishaps.py` instead.
     mishaps: bool = False
+    #: Whether the run is one of `domains.py` instead.
+    machines: bool = False
     #: The fraction of batches on which consumers work for seconds, while their leases are renewed.
     long_jobs: float = 0.0
 

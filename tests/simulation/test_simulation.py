@@ -116,6 +116,13 @@ def test_pulls_a_webhook_and_fetches_get_every_event(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_machines_come_and_go(seed: int) -> None:
+    assert run(seed, trouble_s=20, nodes=3, machines=True).violations == ()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(2, range(12)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:
