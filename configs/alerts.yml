@@ -115,6 +115,13 @@ groups:
           severity: warning
         annotations:
           summary: "A topic has one replica in a cluster of several nodes. Run `chronos cluster status` for details."
+      - alert: ChronosDBSinglePointOfFailure
+        expr: max without (instance, worker) (chronosdb_problem{kind="single_point_of_failure"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The loss of one machine or rack would stop the metadata or a partition. Run `chronos cluster status` for details."
       - alert: ChronosDBLogPinned
         expr: max without (instance, worker) (chronosdb_problem{kind="log_pinned"}) > 0
         for: 15m
@@ -213,6 +220,13 @@ groups:
           severity: warning
         annotations:
           summary: "A node's system clock has stepped."
+      - alert: ChronosDBNotRedundant
+        expr: max without (instance, worker) (chronosdb_single_point_of_failure) > 0
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: "The loss of one machine or rack would stop something. `chronos cluster status` names it."
       - alert: ChronosDBSlowFsync
         expr: histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

@@ -37,6 +37,11 @@ class ProblemKind(Enum):
     )
     UNDER_REPLICATED = "warning", "5m", "A partition has fewer in-sync replicas than configured."
     SINGLE_REPLICA = "warning", "15m", "A topic has one replica in a cluster of several nodes."
+    SINGLE_POINT_OF_FAILURE = (
+        "warning",
+        "15m",
+        "The loss of one machine or rack would stop the metadata or a partition.",
+    )
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
     LOOK_AHEAD_FULL = "warning", "15m", "A keyed or fair group has too many waiting events."
     DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."

@@ -109,6 +109,7 @@ OTHER = {
     "replica_lag_max": "1s",
     "catch_up_rate": "1MB",
     "auto_rebalance": "true",
+    "require_redundancy": "true",
     "max_clock_skew": "250ms",
     "clock_step_hold": "5m",
     "clock_trust_after": "2h",

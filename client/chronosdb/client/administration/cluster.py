@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import logging
+from typing import Final
+
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.common.arguments import check_count, check_name, check_text
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_PARTITIONS_PER_TOPIC, MAX_REPLICATION
 from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
+
+#: It has no NullHandler, so that warnings reach stderr even if logging is not configured.
+_log: Final = logging.getLogger("chronosdb.cluster")
 
 
 class ClusterAdmin:
@@ -18,6 +24,7 @@ class ClusterAdmin:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._last_warning = ""
 
     async def status(self) -> ClusterState:
         """Return the state of each node, partition health counts, and current problems."""
@@ -55,7 +62,7 @@ class ClusterAdmin:
             NotFound: no such node.
         """
         check_name("node", node)
-        return (await self._cluster.call(m.DrainNode(0, node, bool(undo)))).left
+        return self._moves_left(await self._cluster.call(m.DrainNode(0, node, bool(undo))))
 
     async def remove(self, node: str, *, force: bool = False) -> int:
         """Drain a node and remove it permanently; return the number of replica moves left.
@@ -68,7 +75,14 @@ class ClusterAdmin:
             NotFound: no such node.
         """
         check_name("node", node)
-        return (await self._cluster.call(m.RemoveNode(0, node, bool(force)))).left
+        return self._moves_left(await self._cluster.call(m.RemoveNode(0, node, bool(force))))
+
+    def _moves_left(self, response: m.Moves) -> int:
+        """Log a response's warning, unless it repeats the last one, and return its count."""
+        if response.warning not in {"", self._last_warning}:
+            _log.warning("%s", response.warning)
+        self._last_warning = response.warning
+        return response.left
 
     async def transfer(
         self, to: str, *, topic: str | None = None, partition: int = 0, unclean: bool = False

@@ -134,6 +134,8 @@ class Moves(Answer, frozen=True, array_like=True, tag=88):
     """The response to a reassignment request. `left` counts the unfinished replica moves."""
 
     left: Count
+    #: For a drain or removal: whose loss would stop something afterwards.
+    warning: str = ""
 
 
 class DrainNode(Request[Moves], frozen=True, array_like=True, tag=83):

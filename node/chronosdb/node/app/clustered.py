@@ -206,6 +206,7 @@ class ClusterMode:
             ),
             fanout=self.fanout,
             one_machine=of_workers,
+            requires_redundancy=self._config.require_redundancy,
         )
         overview.add_check(self._storage)
         overview.add_check(partial(corrupt_replicas, self.replica_manager))

@@ -64,7 +64,6 @@ from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_
 from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
-from chronosdb.node.health.report import problem_metric
 from chronosdb.node.health.silent_members import silent_member_notices
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
@@ -386,7 +385,7 @@ class Node:
                 *load.metrics(),
                 *clock_metrics(self._env.clock),
                 *log_output.metrics(),
-                problem_metric(await backend.admin.overview.problems()),
+                *await backend.admin.overview.metrics(),
             ]
 
         loop_lag = LoopLag()

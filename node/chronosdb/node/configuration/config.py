@@ -539,13 +539,13 @@ class Config:
     replication: int = setting(
         "0",
         INTEGER,
-        "Default number of replicas per partition for new topics. 0: one per node, up to 3.",
+        "Default number of replicas per partition for new topics. 0: one per machine, up to 3.",
         high="7",
     )
     voters: int = setting(
         "0",
         INTEGER,
-        "Maximum number of Raft voters. 0: three, or five in a cluster of five or more nodes. With "
+        "Maximum number of Raft voters. 0: three, or five in a cluster of five or more machines. With "
         "fewer than three, the cluster cannot tolerate the loss of a voter.",
         high="7",
     )
@@ -582,7 +582,14 @@ class Config:
     auto_rebalance: bool = setting(
         "false",
         BOOLEAN,
-        "Rebalance after a node has joined, as soon as all nodes are healthy. Set it on every node.",
+        "Rebalance after a node has joined, and spread partitions over more machines or racks, as "
+        "soon as all nodes are healthy. Set it on every node.",
+    )
+    require_redundancy: bool = setting(
+        "false",
+        BOOLEAN,
+        "Report a machine or rack whose loss would stop something as a problem, which fails "
+        "`chronos cluster status --check`, and not as a notice. Set it on every node.",
     )
     max_clock_skew_ms: int = setting(
         "1s",

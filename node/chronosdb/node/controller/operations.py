@@ -9,8 +9,9 @@ from chronosdb.node.configuration.setting_kinds import read_dialled
 from chronosdb.node.configuration.worker_addresses import worker_number
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import in_batches
+from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.controller.topic_updates import update_topic
-from chronosdb.node.controller.voters import all_voters_up, replacement_voter
+from chronosdb.node.controller.voters import all_voters_up, best_voters, replacement_voter
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import (
@@ -28,6 +29,7 @@ from chronosdb.raft import (
     SetNodeState,
     TopicInfo,
 )
+from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 
 
@@ -120,6 +122,23 @@ class Operations:
         await self._take_vote(view, node)
         await self._metadata.submit(RemoveNode(node))
         return 0
+
+    def departure_warning(self, name: str, *, is_removal: bool) -> str:
+        """Say whose loss would stop something once a node or machine is drained or removed."""
+        view = self._metadata.view
+        members = [info for info in view.nodes.values() if not info.has_left]
+        leaving = {info.node for info in members if name in {info.node, info.machine}}
+        sites = sites_of(info for info in members if not (is_removal and info.node in leaving))
+        if self._of_workers or not leaving or not sites:
+            return ""
+        voters = set(view.voters)
+        if is_removal:
+            voters = best_voters(sites, voters & sites.keys(), most=self._voters_max)
+        found = outages(sites, voters, reassignment_plan.drained(view, leaving))
+        if not found:
+            return ""
+        others = f" ({len(found) - 1} more in `chronos cluster status`)" if found[1:] else ""
+        return f"once {name} is {'removed' if is_removal else 'drained'}, {found[0].describe()}{others}"
 
     async def _drain_to_remove(self, view: ClusterView, node: str) -> None:
         stuck = reassignment_plan.immovable(view, node)

@@ -67,6 +67,13 @@ _SYMPTOMS: Final = (
         "A node's system clock has stepped.",
     ),
     Alert(
+        "NotRedundant",
+        "max without (instance, worker) (chronosdb_single_point_of_failure) > 0",
+        "info",
+        "1h",
+        "The loss of one machine or rack would stop something. `chronos cluster status` names it.",
+    ),
+    Alert(
         "SlowFsync",
         "histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1",
         "warning",

@@ -9,13 +9,17 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
+from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
+from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire import messages as m
-from chronosdb.wire.problems import ProblemKind
+from chronosdb.wire.problems import NOTICE, ProblemKind
 
 
 @dataclass(slots=True)
@@ -122,6 +126,18 @@ def metadata_problems(
         yield ProblemKind.NO_METADATA_LEADER.problem(
             "the metadata has no leader; if this lasts, check the network between the voters"
         )
+
+
+def single_points_of_failure(
+    view: ClusterView, running: Collection[str], *, is_problem: bool
+) -> Iterator[m.Problem]:
+    """Report each machine and rack whose loss would stop the metadata or a partition (I32)."""
+    members = [info for info in view.nodes.values() if not info.has_left]
+    down = {*view.nodes, *view.voters}.difference(running)
+    partitions = ((topic, isr) for topic in view.topics.values() for isr in topic.isrs)
+    for outage in outages(sites_of(members), view.voters, partitions, down):
+        problem = ProblemKind.SINGLE_POINT_OF_FAILURE.problem(outage.describe())
+        yield problem if is_problem else replace(problem, severity=NOTICE)
 
 
 def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:

@@ -10,13 +10,26 @@ from typing import Final
 
 import msgspec
 
-from chronosdb.node.health.availability import metadata_problems, node_problems, survey_partitions
-from chronosdb.node.health.report import Check, bounded, worst_first
+from chronosdb.node.health.availability import (
+    metadata_problems,
+    node_problems,
+    single_points_of_failure,
+    survey_partitions,
+)
+from chronosdb.node.health.report import (
+    Check,
+    bounded,
+    problem_metric,
+    redundancy_metric,
+    worst_first,
+)
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 from chronosdb.raft import NodeState as State
+from chronosdb.raft.machine.sites import count_machines, sites_of
 from chronosdb.sched import TZDATA_RELEASE
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
@@ -65,6 +78,7 @@ class Overview:
         readings: LocalStatus,
         fanout: Fanout,
         one_machine: bool,
+        requires_redundancy: bool = False,
     ) -> None:
         self._cluster_id = cluster_id
         self._node_id = node_id
@@ -73,6 +87,8 @@ class Overview:
         self._fanout = fanout
         #: On one machine a single replica is no problem: a second would share its disk.
         self._one_machine = one_machine
+        #: Whether a single point of failure is a problem, and not only a notice.
+        self._requires_redundancy = requires_redundancy
         self._checks: list[Check] = []
         #: Returns the busy share of this node's event loop, if it is known.
         self.busy: Callable[[], float | None] = lambda: None
@@ -85,10 +101,11 @@ class Overview:
         """Register a health check whose problems appear in status, metrics and alerts."""
         self._checks.append(check)
 
-    async def problems(self) -> list[m.Problem]:
-        """Return the problems of the whole cluster, as shown by `chronos cluster status`."""
+    async def metrics(self) -> list[Metric]:
+        """Return the cluster's problems, and whether it has a single point of failure, as metrics."""
         cluster, _ = await self.describe(None)
-        return cluster.problems or []
+        problems = cluster.problems or []
+        return [problem_metric(problems), redundancy_metric([*problems, *(cluster.notices or ())])]
 
     async def describe(self, topic: str | None) -> tuple[m.ClusterState, list[m.PartitionState]]:
         """Return the cluster's status, and the status of `topic`'s partitions if given.
@@ -128,7 +145,7 @@ class Overview:
 
     async def _cluster(self, view: ClusterView, reports: _Reports) -> m.ClusterState:
         members = {name: info for name, info in sorted(view.nodes.items()) if not info.has_left}
-        expect_replicas = len(members) > 1 and not self._one_machine
+        expect_replicas = count_machines(sites_of(members.values())) > 1 and not self._one_machine
         # A node that the controller hears from is serving, even if this node cannot reach it.
         heard = {name for name, one in reports.heard.items() if one.silent_ms < _HEARD_MS}
         survey = await survey_partitions(
@@ -144,6 +161,10 @@ class Overview:
             leader = ""
         shared = [*metadata_problems(voters, leader, reports.readings), *node_problems(nodes)]
         reported = [problem for one in reports.readings.values() for problem in one.problems]
+        if not self._one_machine and not self._fanout.standalone:
+            running = {*reports.readings, *heard}
+            found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
+            reported += bounded(found)
         local = [one for one in reported if one.severity != NOTICE]
         return m.ClusterState(
             cluster_id=self._cluster_id,

@@ -51,3 +51,14 @@ def problem_metric(problems: Iterable[Problem]) -> Metric:
         ["kind"],
         [((kind,), float(kind in present)) for kind in sorted({*_RANKS, *present})],
     )
+
+
+def redundancy_metric(findings: Iterable[Problem]) -> Metric:
+    """Build the `chronosdb_single_point_of_failure` gauge from a status's problems and notices."""
+    kind = ProblemKind.SINGLE_POINT_OF_FAILURE.code
+    return Metric(
+        "single_point_of_failure",
+        "1 while the loss of one machine or rack would stop the metadata or a partition.",
+        [],
+        [((), float(any(finding.kind == kind for finding in findings)))],
+    )

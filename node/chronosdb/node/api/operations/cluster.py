@@ -23,6 +23,7 @@ from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.problems import ProblemKind
 
 __all__ = ["ClusterOperations", "History"]
 
@@ -82,10 +83,16 @@ class ClusterOperations(BaseSession):
         problems = [
             p for p in cluster.problems or () if not p.topic or self._may_describe_topic(p.topic)
         ]
+        notices = [
+            n for n in cluster.notices or () if not n.topic or self._may_describe_topic(n.topic)
+        ]
         if not self._may_describe_topic("*"):  # A node's problem may name any topic in its text.
             hidden = "the details need the grant describe:*"
             problems = [p if p.topic else replace(p, message=hidden) for p in problems]
-        return m.ClusterReply(NO_REQUEST, replace(cluster, problems=problems), partitions)
+            names_topics = ProblemKind.SINGLE_POINT_OF_FAILURE.code
+            notices = [replace(n, message=hidden) if n.kind == names_topics else n for n in notices]
+        cluster = replace(cluster, problems=problems, notices=notices)
+        return m.ClusterReply(NO_REQUEST, cluster, partitions)
 
     @operation(Action.OPERATE, on_cluster, m.AddNode)
     async def add_node(
@@ -95,17 +102,19 @@ class ClusterOperations(BaseSession):
         await self._operations.add_node(node, peer_address, rack, machine)
 
     @operation(Action.OPERATE, on_cluster, m.DrainNode)
-    async def drain_node(self, node: str, *, undo: bool = False) -> int:
+    async def drain_node(self, node: str, *, undo: bool = False) -> m.Moves:
         """Start or stop moving replicas off a node. Return the number of reassignments left."""
         if undo:
             await self._operations.undrain_node(node)
-            return 0
-        return await self._operations.drain_node(node)
+            return m.Moves(NO_REQUEST, 0)
+        warning = self._operations.departure_warning(node, is_removal=False)
+        return m.Moves(NO_REQUEST, await self._operations.drain_node(node), warning)
 
     @operation(Action.OPERATE, on_cluster, m.RemoveNode)
-    async def remove_node(self, node: str, *, force: bool = False) -> int:
+    async def remove_node(self, node: str, *, force: bool = False) -> m.Moves:
         """Remove a node from the cluster. Return the number of reassignments left."""
-        return await self._operations.remove_node(node, force=force)
+        warning = self._operations.departure_warning(node, is_removal=True)
+        return m.Moves(NO_REQUEST, await self._operations.remove_node(node, force=force), warning)
 
     @operation(Action.OPERATE, on_cluster, m.TransferLeader)
     async def transfer_leader(
