@@ -92,15 +92,15 @@ class Walk:
             del events[at := self.rng.choice(list(events))]
             finish(self.queue, at)
 
-    def give_back(self):
+    def requeue(self):
         if not self.running:
             return
         at = self.rng.choice(list(self.running))
         attempt = self.waiting[at] = self.running.pop(at)
         if self.rng.random() < 0.5:
-            self.queue.put_back(at, at + 1, 1, attempt, 0)
+            self.queue.requeue(at, at + 1, 1, attempt, now_ms=0, counts_attempt=False)
         else:
-            self.queue.give_back(at, at + 1, 1, attempt, now_ms=0, started=True)
+            self.queue.requeue(at, at + 1, 1, attempt, now_ms=0, counts_attempt=True)
             self.waiting[at] += 1
 
     def renew(self):
@@ -115,7 +115,7 @@ def test_exactly_the_keys_below_their_limit_are_served_each_in_order(monkeypatch
     for module in (key_lines, fair, look_ahead):
         monkeypatch.setattr(module, "READ_STEP", 4)
     walk = Walk(rng)
-    steps = walk.add, walk.take, walk.finish, walk.give_back, walk.renew
+    steps = walk.add, walk.take, walk.finish, walk.requeue, walk.renew
     for step in rng.choices(steps, (24, 20, 20, 8, 1), k=600):
         step()
 
@@ -174,7 +174,7 @@ def test_an_event_that_is_handed_back_uses_no_rate(is_claimed):
     send(queue, keys)
     if is_claimed:
         claim(queue, 0, 0)
-    queue.give_back(0, 1, 1, 1, now_ms=0, started=False)
+    queue.requeue(0, 1, 1, 1, now_ms=0, counts_attempt=None)
     assert send(queue, keys) == [0]
 
 
@@ -190,7 +190,7 @@ def test_a_start_is_not_refunded_once_its_key_has_started_again():
     keys = [b"a"] * 2
     take(queue, keys)
     take(queue, keys, 1000)
-    queue.put_back(0, 1, 1, 1, 1000)
+    queue.requeue(0, 1, 1, 1, now_ms=1000, counts_attempt=False)
     assert send(queue, keys, 1000) == []
 
 

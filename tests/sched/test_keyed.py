@@ -98,7 +98,7 @@ def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
             if choice < 0.45:
                 queue.fail(*lease, now_ms=now_ms, unit=0)
             elif choice < 0.55:
-                queue.give_back(*lease, now_ms=now_ms, started=False)
+                queue.requeue(*lease, now_ms=now_ms, counts_attempt=None)
             else:
                 acked += queue.ack(*lease[:2], len(keys), lease[2])
     assert cursor.low == len(keys)

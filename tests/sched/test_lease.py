@@ -48,9 +48,9 @@ class LeaseTableAgainstDict(RuleBasedStateMachine):
         self.ended(self.table.settle(*run), expected)
 
     @rule(run=run, member=member, attempt=attempt)
-    def reclaim(self, run: Run, member: int, attempt: int) -> None:
+    def revoke(self, run: Run, member: int, attempt: int) -> None:
         expected = self.held(run, member, attempt)
-        pieces = self.table.reclaim(*run, member, attempt)
+        pieces = self.table.revoke(*run, member, attempt)
         self.ended(pieces, expected)
 
     @rule(member=member)

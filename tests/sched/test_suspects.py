@@ -15,7 +15,7 @@ def buffering(count):
 def test_unstarted_events_return_in_order_with_their_attempt():
     queue = buffering(10)
     for run in ((4, 5), (7, 9), (1, 2)):
-        queue.give_back(*run, 1, 1, now_ms=0, started=False)
+        queue.requeue(*run, 1, 1, now_ms=0, counts_attempt=None)
     runs = [(1, 2), (4, 5), (7, 9), (10, 12)]
     assert queue.take(2, 99, 12, instant(0)) == [Grant(*run, 1) for run in runs]
 

@@ -146,7 +146,14 @@ class FairQueue(LookAheadQueue):
                 if self.limiter.may_start(position, now.monotonic_ms):
                     self.limiter.start(position, now.monotonic_ms)
                 else:
-                    self.put_back(position, position + 1, member, attempt, now.wall_ms)
+                    self.requeue(
+                        position,
+                        position + 1,
+                        member,
+                        attempt,
+                        now_ms=now.wall_ms,
+                        counts_attempt=False,
+                    )
                     self.wake()
 
     def started(self, start: int, stop: int, member: int, attempt: int, monotonic_ms: int) -> None:
@@ -494,9 +501,9 @@ class FairQueue(LookAheadQueue):
     def _list_retries(self, rows: RetryRows) -> None:
         self._relist(rows["position"].tolist())
 
-    def _put_back(self, piece: Piece, now_ms: int) -> None:
+    def _requeue_same_attempt(self, piece: Piece, now_ms: int) -> None:
         """Requeue events that no handler started, and give their keys the rate and turns back."""
-        super()._put_back(piece, now_ms)
+        super()._requeue_same_attempt(piece, now_ms)
         positions = range(piece[0], piece[1])
         if self.limiter is not None:
             for position in positions:

@@ -332,7 +332,7 @@ class GroupQueue:
             start = max(grant.start, grant.stop - unsent)
             unsent -= grant.stop - start
             for piece in self._leases.settle(start, grant.stop):
-                self._put_back(piece, now_ms)
+                self._requeue_same_attempt(piece, now_ms)
 
     untake = undo_take  # Former name, kept for compatibility.
 
@@ -421,7 +421,7 @@ class GroupQueue:
         """
         assert delay_ms is None or delay_ms >= 0
         failures: list[Failure] = []
-        for piece in self._leases.reclaim(start, stop, member, attempt):
+        for piece in self._leases.revoke(start, stop, member, attempt):
             self.suspects.clear(*piece[:2])  # The consumer survived these events.
             if counts or final:
                 failures += self._failed(piece, now_ms, unit, delay_ms, final=final)
@@ -448,7 +448,7 @@ class GroupQueue:
             if is_lost is not None and is_lost(piece[2].member):
                 failures += self._crashed(piece, now.wall_ms, unit)
             elif self.present is not None and piece[2].member not in self.present:
-                self._take_back(piece, now.wall_ms)
+                self._requeue_next_attempt(piece, now.wall_ms)
             elif piece[2].stage is Stage.STARTED:
                 self.suspects.clear(*piece[:2])
                 failures += self._failed(piece, now.wall_ms, unit)
@@ -473,23 +473,28 @@ class GroupQueue:
         self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, unit: float
     ) -> list[Failure]:
         """Like `crash`, for only the events numbered `[start, stop)` of a consumer that remains."""
-        pieces = self._leases.reclaim(start, stop, member, attempt)
+        pieces = self._leases.revoke(start, stop, member, attempt)
         return [failure for piece in pieces for failure in self._crashed(piece, now_ms, unit)]
 
-    def give_back(
-        self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, started: bool
+    def requeue(
+        self,
+        start: int,
+        stop: int,
+        member: int,
+        attempt: int,
+        *,
+        now_ms: int,
+        counts_attempt: bool | None,
     ) -> None:
         """Queue a consumer's events numbered `[start, stop)` for redelivery, without a failure.
 
-        Their attempt number grows if a handler had `started` on them.
+        Their attempt number grows if `counts_attempt` is true. With None, it grows for the events
+        whose leases say that a handler has started on them.
         """
-        for piece in self._leases.reclaim(start, stop, member, attempt):
-            self._returned(piece, now_ms, started=started or piece[2].stage is Stage.STARTED)
-
-    def put_back(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
-        """Like `give_back`, but keep the attempt number, whatever the stage of the leases."""
-        for piece in self._leases.reclaim(start, stop, member, attempt):
-            self._returned(piece, now_ms, started=False)
+        for piece in self._leases.revoke(start, stop, member, attempt):
+            has_started = piece[2].stage is Stage.STARTED
+            counts = has_started if counts_attempt is None else counts_attempt
+            self._requeue(piece, now_ms, counts_attempt=counts)
 
     def claim(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> list[Run]:
         """Let a consumer start the events numbered `[start, stop)`, and restart their ack timeout.
@@ -653,7 +658,7 @@ class GroupQueue:
             if crashed:
                 failures += self._crashed(piece, now_ms, unit)
             else:
-                self._returned(piece, now_ms, started=piece[2].stage is not Stage.BUFFERED)
+                self._requeue(piece, now_ms, counts_attempt=piece[2].stage is not Stage.BUFFERED)
         return ended, failures
 
     def _crashed(self, piece: Piece, now_ms: int, unit: float) -> list[Failure]:
@@ -663,23 +668,23 @@ class GroupQueue:
         for start, stop, level in self.suspects.split(*piece[:2]):
             part = start, stop, lease
             if level is not Suspicion.NONE and lease.stage is Stage.BUFFERED:
-                self._put_back(part, now_ms)
+                self._requeue_same_attempt(part, now_ms)
             elif level is Suspicion.ISOLATED:
                 failures += self._failed(part, now_ms, unit)
             else:
                 self.suspects.escalate(start, stop)
-                self._take_back(part, now_ms)
+                self._requeue_next_attempt(part, now_ms)
         return failures
 
-    def _returned(self, piece: Piece, now_ms: int, *, started: bool) -> None:
-        """Requeue a lease's events that were given up. Started ones get a new attempt number."""
-        if started:
-            self._take_back(piece, now_ms)
+    def _requeue(self, piece: Piece, now_ms: int, *, counts_attempt: bool) -> None:
+        """Requeue the events of a lease that was given up, with or without a new attempt number."""
+        if counts_attempt:
+            self._requeue_next_attempt(piece, now_ms)
         else:
             self._returned_end = max(self._returned_end, piece[1])
-            self._put_back(piece, now_ms)
+            self._requeue_same_attempt(piece, now_ms)
 
-    def _put_back(self, piece: Piece, now_ms: int) -> None:
+    def _requeue_same_attempt(self, piece: Piece, now_ms: int) -> None:
         """Return an ended lease's events to the queue as if they had not been taken."""
         start, stop, lease = piece
         if lease.attempt > 1:
@@ -694,7 +699,7 @@ class GroupQueue:
         self._ahead.remove(start, stop)
         self._fresh = min(self._fresh, start)
 
-    def _take_back(self, piece: Piece, now_ms: int) -> None:
+    def _requeue_next_attempt(self, piece: Piece, now_ms: int) -> None:
         """Queue a released lease's events for immediate redelivery, without counting a failure."""
         start, stop, lease = piece
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
@@ -703,7 +708,7 @@ class GroupQueue:
     def _postponed(self, piece: Piece, due_ms: int) -> list[Failure]:
         """Queue a released lease's events for redelivery at `due_ms`, without counting a failure."""
         start, stop, lease = piece
-        self._take_back(piece, due_ms)
+        self._requeue_next_attempt(piece, due_ms)
         retry = Retry(_next(lease.attempt), due_ms, lease.failures)
         queued = (position for position in range(start, stop) if position in self._retries)
         return [Failure(position, lease.attempt, retry, lease.member) for position in queued]

@@ -76,7 +76,7 @@ class KeyedQueue(LookAheadQueue):
         for position, expires_ms in expiries.items():
             if not self._cursor.is_settled(position):
                 self._expiries[position] = expires_ms
-                self._retries.hasten(position, expires_ms)
+                self._retries.bring_forward(position, expires_ms)
 
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
         """Record an ack. If it comes from the consumer `member`, others keep their leases.
@@ -206,15 +206,15 @@ class KeyedQueue(LookAheadQueue):
         super()._reserve(start, stop)
         self._ready.remove(start, stop)
 
-    def _put_back(self, piece: Piece, now_ms: int) -> None:
+    def _requeue_same_attempt(self, piece: Piece, now_ms: int) -> None:
         if not self._end_duplicate(piece):
-            super()._put_back(piece, now_ms)
+            super()._requeue_same_attempt(piece, now_ms)
             if piece[2].attempt == 1:
                 self._ready.add(*piece[:2])
 
-    def _take_back(self, piece: Piece, now_ms: int) -> None:
+    def _requeue_next_attempt(self, piece: Piece, now_ms: int) -> None:
         if not self._end_duplicate(piece):
-            super()._take_back(piece, now_ms)
+            super()._requeue_next_attempt(piece, now_ms)
             self._retry_by_expiry(piece)
 
     def _failed(
@@ -235,4 +235,4 @@ class KeyedQueue(LookAheadQueue):
     def _retry_by_expiry(self, piece: Piece) -> None:
         """Make the retries of an ended lease due no later than their events expire."""
         for position in within(self._expiries, *piece[:2]):
-            self._retries.hasten(position, self._expiries[position])
+            self._retries.bring_forward(position, self._expiries[position])

@@ -133,7 +133,7 @@ class LeaseTable:
             self._uncount(*piece)
         return ended
 
-    def reclaim(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
+    def revoke(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
         """Take back a consumer's leases on the events numbered `[start, stop)`, and return them.
 
         A lease is left alone if it belongs to another delivery attempt.

@@ -77,7 +77,7 @@ class RetryQueue:
         ]
         self._waiting.update(rows.compress(is_waiting))
 
-    def hasten(self, position: int, due_ms: int) -> None:
+    def bring_forward(self, position: int, due_ms: int) -> None:
         """Make a waiting retry due by `due_ms` at the latest."""
         if (retry := self._waiting.get(position)) is not None and retry.due_ms > due_ms:
             self._waiting.put(position, position + 1, replace(retry, due_ms=due_ms))

@@ -31,7 +31,7 @@ class _Member(Member):
     def __init__(self) -> None:
         self.positions: list[int] = []
 
-    def reclaim(self, partition: int) -> None:
+    def request_return(self, partition: int) -> None:
         raise AssertionError(f"asked to release events of partition {partition}")
 
     def capacity(self) -> int:

@@ -105,7 +105,7 @@ class BaseSession:
                 silent.pop(member, None)
             elif not member.gone:
                 silent[member] = None
-                member.take_back()
+                member.requeue_unannounced()
 
     def blocks_partitions(self) -> bool:
         """Tell whether the client owns partitions of an ordered group, and holds no events."""

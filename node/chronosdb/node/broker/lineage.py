@@ -33,7 +33,7 @@ def last_fork(view: ClusterView, partition: PartitionId) -> Fork:
 
 
 class Lineage:
-    """Gives each partition that this node leads what makes its delivery tokens unique."""
+    """Gives each partition that this node leads what makes its generations unique."""
 
     def __init__(self, metadata: Metadata) -> None:
         self._metadata = metadata

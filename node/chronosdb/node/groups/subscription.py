@@ -156,7 +156,7 @@ class Subscription(Member):
             self._is_taking_back = False
             self.wake()
 
-    def take_back(self) -> None:
+    def requeue_unannounced(self) -> None:
         """Return to the group the events that a silent client has not announced to start."""
         if self._unstarted is None or not (leases := list(self._unstarted.leases())):
             return
@@ -164,7 +164,7 @@ class Subscription(Member):
         self._is_taking_back = True
         self._send(TakenBack(self.subscription, self._unstarted.announced))
         for group, run, attempt in leases:
-            group.put_back(self, [run], attempt)
+            group.requeue_unstarted(self, [run], attempt)
         if self.slots is not None:
             self.slots.slow_down()
 
@@ -173,7 +173,7 @@ class Subscription(Member):
         return {index: group for index, group in groups.items() if group is not None}
 
     @override
-    def reclaim(self, partition: int) -> None:
+    def request_return(self, partition: int) -> None:
         if not self.gone:
             self._send(Reclaim(self.subscription, partition))
 

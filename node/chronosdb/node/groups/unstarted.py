@@ -23,7 +23,7 @@ class _Frame(NamedTuple):
     #: The number that follows that of its last event.
     stop: int
     partition: int
-    token: int
+    generation: int
     positions: memoryview
     attempts: memoryview
 
@@ -78,7 +78,7 @@ class Unstarted:
         groups = self._groups()
         for frame in self._frames:
             group = groups.get(frame.partition)
-            if group is None or group.token != frame.token:
+            if group is None or group.generation != frame.generation:
                 continue
             for run, attempt in frame.runs(self.announced):
                 for start, stop, lease in group.queue.leases(*run):

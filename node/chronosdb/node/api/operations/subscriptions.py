@@ -211,7 +211,7 @@ class SubscriptionOperations(BaseSession):
     ) -> None:
         """Return delivered events to their group for immediate redelivery."""
         member = self._member(subscription)
-        self._group(member, partition).give_back(
+        self._group(member, partition).requeue(
             member, decode_runs(runs), attempt, cause=cause, since_ms=since_ms
         )
 

@@ -78,7 +78,7 @@ class PullMember:
         worker = request.worker
         async with self._taking:
             if worker and request.serial:
-                self._take_back(worker, self._history.begin(worker, request.serial))
+                self._requeue_lost(worker, self._history.begin(worker, request.serial))
             member.forget_ended()
             member.credits = request.limit
             member.puller = worker
@@ -104,20 +104,20 @@ class PullMember:
                     self._history.record(worker, frames)
         return frames
 
-    def _take_back(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
+    def _requeue_lost(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
         member = self.subscription
         led = {one.id.partition: one for one in member.partitions} if frames else {}
         for index, since_ms, positions, attempts in frames:
             group = led[index].opened_group(self._group) if index in led else None
-            if group is not None and group.token == since_ms:
+            if group is not None and group.generation == since_ms:
                 for position, attempt in zip(positions.cast("q"), attempts.cast("H"), strict=True):
                     if member.holder(index, position) == worker:
-                        group.put_back(member, [(position, position + 1)], attempt)
+                        group.requeue_unstarted(member, [(position, position + 1)], attempt)
 
     async def settle(self, leader: Partition, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
         progress = leader.progress(self._group)
-        since_ms = None if progress is None else leader.group_token(self._group)
+        since_ms = None if progress is None else leader.group_generation(self._group)
         current = [lease for lease in request.leases if lease.since_ms == since_ms]
         lost = [lease for lease in request.leases if lease.since_ms != since_ms]
         replies = []
@@ -204,9 +204,9 @@ class PullMember:
                 return False  # It was erased, which only a started event may ignore.
             group.claim(member, runs, lease.attempt, lease.since_ms)
         elif request.release == "unstarted":
-            group.put_back(member, runs, lease.attempt)
+            group.requeue_unstarted(member, runs, lease.attempt)
         elif request.release == "interrupted":
-            group.give_back(member, runs, lease.attempt, cause="interrupted", since_ms=0)
+            group.requeue(member, runs, lease.attempt, cause="interrupted", since_ms=0)
         done(None)
         return True
 

@@ -91,7 +91,7 @@ class Puller:
                 raise Conflict(f"group {request.group!r} has the mode {mode!r}; omit the mode")
             request = replace(request, mode=mode)
             if request.serial and request.serial.number > request.serial.received + 1:
-                await self._take_back(replace(request, limit=0))
+                await self._requeue_lost(replace(request, limit=0))
         if not request.limit:
             return []
         failures: _Failures = {}
@@ -120,7 +120,7 @@ class Puller:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return (await self._router.request(leader, request, LeasesLost, PULL)).leases
 
-    async def _take_back(self, request: Pull) -> None:
+    async def _requeue_lost(self, request: Pull) -> None:
         """Tell every leader of a lost response. One that fails is left to the ack timeout."""
         leaders = self._leaders(request.topic)
 

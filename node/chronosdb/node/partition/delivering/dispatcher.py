@@ -244,7 +244,7 @@ class Dispatcher:
                 queue.wake = host.wake
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
-            group.token = self.token(name)
+            group.generation = self.generation(name)
             group.reset_ms = self.fork.reset_ms(saved.since_ms)
             group.grace_rules = self.grace_rules
             group.led_ms = self._led_ms
@@ -260,21 +260,21 @@ class Dispatcher:
         else:
             group.set_policy(policy)
 
-    def token(self, name: str) -> int:
+    def generation(self, name: str) -> int:
         """Return the number that a group's deliveries carry, and that acks must repeat (I29).
 
         Positions are used again after a group's reset, or after the log has lost records. The
         number changes then, so that an old ack cannot settle a new delivery. It is the time of the
         group's creation or last reset, plus the id of any fork.
         """
-        return self.fork.token(self._state.groups[name].since_ms)
+        return self.fork.generation(self._state.groups[name].since_ms)
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set every group's retry policy. Existing leases and retries keep their deadlines."""
         for group in self._groups.values():
             group.set_policy(policy)
 
-    def steer(
+    def apply_controls(
         self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits
     ) -> None:
         """Apply a group's controls, if it is open: retry settings, a gate, and limits per key.
@@ -302,7 +302,7 @@ class Dispatcher:
         if old is not None:
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
-            self.steer(name, old.settings, old.gate, old.key_limits)
+            self.apply_controls(name, old.settings, old.gate, old.key_limits)
             self.set_members(name, old.pool, joined=old.joined)
 
     def is_stale(self, name: str) -> bool:
@@ -517,22 +517,22 @@ class Dispatcher:
         if group.gate is not None:
             group.gate.review()
         if (len(group.pool.members) > 1 or group.former) and queue.leased:
-            self._reclaim(group, now)
+            self._request_returns(group, now)
         else:
-            group.reclaimer.due_ms = None
+            group.return_requests.due_ms = None
         if not group.pool.members and not queue.leased:
             del self._active[group.name]
         elif (due_ms := queue.next_event_ms(now)) is not None:
             self._agenda.at(due_ms, group.host.wake)
         return False
 
-    def _reclaim(self, group: Group, now: Instant) -> None:
+    def _request_returns(self, group: Group, now: Instant) -> None:
         """Ask busy members for their buffered events if other members have stayed idle."""
-        for member in group.reclaimer.due(group.pool.idle(2), now.monotonic_ms):
+        for member in group.return_requests.due(group.pool.idle(2), now.monotonic_ms):
             if group.queue.in_flight(member.id):
-                group.reclaim(member)
-        if group.reclaimer.due_ms is not None:
-            self._agenda.at(now.to_wall(group.reclaimer.due_ms), group.host.wake)
+                group.request_return(member)
+        if group.return_requests.due_ms is not None:
+            self._agenda.at(now.to_wall(group.return_requests.due_ms), group.host.wake)
         elif (
             group.name not in self._woken
             # A woken group begins to wait in its next turn, behind the other partitions.

@@ -21,12 +21,12 @@ class Fork(NamedTuple):
     #: When that happened; 0 if unknown.
     at_ms: int = 0
 
-    def token(self, since_ms: int) -> int:
-        """Return the delivery token of a group that was created or last reset at `since_ms`."""
+    def generation(self, since_ms: int) -> int:
+        """Return the generation of a group that was created or last reset at `since_ms`."""
         return since_ms + self.id
 
     def reset_ms(self, since_ms: int) -> int:
-        """Return the `since_ms` that consumers are shown, or 0 if `token` returns that time.
+        """Return the `since_ms` that consumers are shown, or 0 if `generation` returns that time.
 
         Some consumers compare this value with the times of events, and others watch it for changes,
         to notice that positions repeat. So a fork must change it, but only slightly. It moves back,

@@ -74,7 +74,7 @@ class _Group(Protocol):
     name: str
     saved: GroupState
     queue: GroupQueue
-    token: int
+    generation: int
     settings: Mapping[str, int]
     limiter: KeyLimiter | None
 
@@ -105,7 +105,7 @@ class Grace:
         self._roster = RosterWriter(
             group.name,
             group.saved,
-            token=group.token,
+            generation=group.generation,
             committer=host.committer,
             agenda=host.agenda,
             on_logged=host.wake,
@@ -145,7 +145,7 @@ class Grace:
             ends_ms = now.to_monotonic(roster.handover.pulled_until_ms)
             latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
-        if roster.token != self._group.token:
+        if roster.generation != self._group.generation:
             self._until_ms = self._led_ms  # The log has forked since, so no lease can be resumed.
         if self._awaited:
             self._is_withholding = True
@@ -336,7 +336,7 @@ class Grace:
             self._answered[member.id] = not is_expected and member.empty_at_ms >= self._led_ms
             on_report = partial(self._reported, member)
             member.ask_leases(
-                self._host.partition, self._host.epoch(), self._group.token, on_report
+                self._host.partition, self._host.epoch(), self._group.generation, on_report
             )
 
     def _reported(self, member: Member, report: LeaseReport) -> None:

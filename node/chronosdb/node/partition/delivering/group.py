@@ -1,7 +1,7 @@
 """A consumer group in one partition: its members, their leases, and what ends a lease.
 
-A delivery carries its group's `token`, which the consumer returns as `since_ms` (0 if unknown). A
-request with an outdated token has no effect.
+A delivery carries its group's `generation`, which the consumer returns as `since_ms` (0 if unknown). A
+request with an outdated generation has no effect.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
-from chronosdb.node.partition.delivering.members import Member, Reclaimer
+from chronosdb.node.partition.delivering.members import Member, ReturnRequests
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
 from chronosdb.node.partition.reading.group_reader import GroupReader
@@ -68,9 +68,9 @@ class Group:
     policy: RetryPolicy
     settings: Mapping[str, int] = field(default_factory=dict)
     mode: str = "shared"
-    #: See `Dispatcher.token`.
-    token: int = 0
-    #: The time that consumers are given as `since_ms`, or 0 if the token is that time.
+    #: See `Dispatcher.generation`.
+    generation: int = 0
+    #: The time that consumers are given as `since_ms`, or 0 if the generation is that time.
     reset_ms: int = 0
     #: None unless the group is paused or limited.
     gate: Gate | None = None
@@ -96,7 +96,7 @@ class Group:
     is_sweeping: bool = False
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
-    reclaimer: Reclaimer = field(default_factory=Reclaimer)
+    return_requests: ReturnRequests = field(default_factory=ReturnRequests)
     #: The limits of a fair group's keys, if it has any.
     limiter: KeyLimiter | None = None
     #: None unless the group has sent events only to free slots.
@@ -183,7 +183,8 @@ class Group:
         for member in self.pool.candidates():
             if member.id in grace.admitted:
                 return member
-            newcomers += not grace.is_admitting(member)
+            if not grace.is_admitting(member):
+                newcomers += 1
             if grace.admit(member):
                 return member
             if newcomers == _ADMISSIONS:
@@ -214,7 +215,7 @@ class Group:
             self.pool.end_turn(member)
         if self.gate is not None:
             self.gate.spend(self.queue, count)
-        self.reclaimer.add(member)
+        self.return_requests.add(member)
 
     def _mark(self, member: Member, frame: Deliver) -> bytes:
         """Return the suspicion level of each event in a frame, or empty bytes if all are 0.
@@ -275,13 +276,13 @@ class Group:
             self.slot_keeper.close()
             self.slot_keeper = None
 
-    def reclaim(self, member: Member) -> None:
+    def request_return(self, member: Member) -> None:
         """Ask a busy member to hand back buffered events.
 
         With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
         so that their keys can go on.
         """
-        member.reclaim(self.host.partition)
+        member.request_return(self.host.partition)
         if self.limiter is not None and (positions := self._unstarted(member)):
             self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))
 
@@ -307,7 +308,7 @@ class Group:
             and self.queue.in_flight(holder.id)
         ]
         for member in self.former:
-            member.reclaim(self.host.partition)
+            member.request_return(self.host.partition)
         if pool is not self.pool:
             self.pool.forget(self.host.wake)
         self.pool = pool
@@ -348,13 +349,13 @@ class Group:
         for member in self.pool.members.values():
             held = self.queue.in_flight(member.id) if member.cooperative else 0
             for _ in range(held.bit_length()):  # Each request returns half of the buffer.
-                member.reclaim(self.host.partition)
+                member.request_return(self.host.partition)
             if held and self.mode == "ordered" and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 
     def release(self, member: Member, *, orderly: bool) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
-        self.reclaimer.remove(member)
+        self.return_requests.remove(member)
         now_ms = self.host.clock.now_ms()
         if orderly or not member.cooperative:
             self.queue.release(member.id, now_ms)
@@ -364,7 +365,7 @@ class Group:
                 self._failed(failures, Cause(_CRASHED, member=member), ignore)
         self.host.wake()
 
-    def give_back(
+    def requeue(
         self,
         member: Member,
         runs: Sequence[Run],
@@ -389,21 +390,21 @@ class Group:
                 failures = self.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
                 self._failed(failures, Cause(_CRASHED, member=member), ignore)
             else:
-                started = cause == "interrupted"
-                self.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
+                counts = True if cause == "interrupted" else None
+                self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
         if member in self.former:
-            member.reclaim(self.host.partition)  # Each request returns half of the buffer.
+            member.request_return(self.host.partition)  # Each request returns half of the buffer.
         if member.slots is not None:
             member.slots.slow_down()
         member.idle = False
-        self.reclaimer.add(member)
+        self.return_requests.add(member)
         self.host.wake()
 
-    def put_back(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
+    def requeue_unstarted(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
         """Requeue events that are known not to have started, keeping their attempt number."""
         now_ms = self.host.clock.now_ms()
         for run in runs:
-            self.queue.put_back(*run, member.id, attempt, now_ms)
+            self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
         self.host.wake()
 
     def claim(self, member: Member, runs: Sequence[Run], attempt: int, since_ms: int) -> list[Run]:
@@ -570,7 +571,7 @@ class Group:
 
     def _is_current(self, since_ms: int) -> bool:
         """Tell whether a request is for the group's present deliveries. 0 always passes."""
-        return since_ms in {0, self.token}
+        return since_ms in {0, self.generation}
 
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
         """Mark fired positions as acked in memory, and return the newly acked ranges.

@@ -16,7 +16,7 @@ from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
-_RECLAIM_AFTER_MS: Final = 100
+_REQUEST_AFTER_MS: Final = 100
 
 
 class LeaseReport(NamedTuple):
@@ -81,12 +81,12 @@ class Member(Protocol):
         """Send a frame of `count` events."""
         ...
 
-    def reclaim(self, partition: int) -> None:
+    def request_return(self, partition: int) -> None:
         """Ask a cooperative member to release some of its buffered events of a partition."""
         ...
 
 
-class Reclaimer:
+class ReturnRequests:
     """Decides when busy members are asked to release buffered events for idle members."""
 
     def __init__(self) -> None:
@@ -108,12 +108,12 @@ class Reclaimer:
         """Return the members to ask for their buffered events now.
 
         `idle` has up to two idle members. Nobody is asked until some member has been idle for
-        `_RECLAIM_AFTER_MS`, and each member is asked only once per `add`.
+        `_REQUEST_AFTER_MS`, and each member is asked only once per `add`.
         """
         if not self._holders or not idle:
             self.due_ms = None
         elif self.due_ms is None:
-            self.due_ms = monotonic_ms + _RECLAIM_AFTER_MS
+            self.due_ms = monotonic_ms + _REQUEST_AFTER_MS
         elif self.due_ms <= monotonic_ms:
             holders = self._holders
             self._holders = {}

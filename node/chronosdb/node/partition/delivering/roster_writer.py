@@ -29,14 +29,14 @@ class RosterWriter:
         name: str,
         saved: GroupState,
         *,
-        token: int,
+        generation: int,
         committer: Committer,
         agenda: Agenda,
         on_logged: Callable[[], None],
     ) -> None:
         self._name = name
         self._saved = saved
-        self._token = token
+        self._generation = generation
         self._committer = committer
         self._agenda = agenda
         self._on_logged = on_logged
@@ -95,7 +95,7 @@ class RosterWriter:
     def _submit(
         self, added: bytes, removed: bytes, handover: Handover | None, outcome: Outcome
     ) -> None:
-        change = RosterChange(self._name, added, removed, handover, self._token)
+        change = RosterChange(self._name, added, removed, handover, self._generation)
         try:
             self._committer.submit(proposals.roster(self._saved, change, outcome))
         except (Overloaded, NotLeader) as error:

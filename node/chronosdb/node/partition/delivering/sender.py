@@ -111,7 +111,7 @@ class Sender:
                 partition=group.host.partition,
                 sent_ms=now.wall_ms,
                 lease_ms=lease_ms,
-                since_ms=group.token,
+                since_ms=group.generation,
                 expiry=expiry,
             )
             for delivery in frames:

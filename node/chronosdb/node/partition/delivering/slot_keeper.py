@@ -69,6 +69,6 @@ class SlotKeeper:
         for member, slots, counted in list(self._holders.values()):
             if slots.has_surplus(now_ms):
                 for _ in range(counted.bit_length()):  # Each request returns half of the buffer.
-                    member.reclaim(self._host.partition)
+                    member.request_return(self._host.partition)
             elif slots.held > slots.least:
                 self._host.agenda.after(_REVIEW_MS, self._review)

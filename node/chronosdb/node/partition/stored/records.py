@@ -28,7 +28,7 @@ START    24   i64 position: the fired events before it are deleted
 PRODUCERS 25  the states of transactional Kafka producers, see producer_records.py
 HOLD     26   effects and offsets of an open Kafka transaction
 CLOCK    27   msgpack [[log time, its offset from the clock], …], see log_time.py
-ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, token]
+ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, generation]
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -210,8 +210,8 @@ class RosterChange(msgspec.Struct, frozen=True, array_like=True):
     added: bytes = b""
     removed: bytes = b""
     handover: Handover | None = None
-    #: The token of the members' deliveries. A restore changes it, which makes their leases void.
-    token: int = 0
+    #: The generation of the members' deliveries. A restore changes it, which makes their leases void.
+    generation: int = 0
 
 
 class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):

@@ -25,7 +25,7 @@ class Roster:
 
     entries: set[int] = field(default_factory=set)
     handover: Handover | None = None
-    token: int = 0
+    generation: int = 0
 
     def apply(self, change: RosterChange) -> None:
         """Apply a ROSTER record."""
@@ -33,16 +33,16 @@ class Roster:
             self.entries.clear()
         if change.handover is not None or change.added:
             self.handover = change.handover
-        self.token = change.token
+        self.generation = change.generation
         self.entries.update(array("q", change.added))
         self.entries.difference_update(array("q", change.removed))
 
     def copy(self) -> Roster:
-        return Roster(self.entries.copy(), self.handover, self.token)
+        return Roster(self.entries.copy(), self.handover, self.generation)
 
     def snapshot(self, group: str) -> RosterChange:
         """Return the change that turns an empty roster into this one."""
-        return RosterChange(group, pack_entries(self.entries), b"", self.handover, self.token)
+        return RosterChange(group, pack_entries(self.entries), b"", self.handover, self.generation)
 
 
 def entry_of(member: str) -> int:
