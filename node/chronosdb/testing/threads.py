@@ -22,6 +22,10 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+def _no_delay() -> float:
+    return 0.0
+
+
 @final
 class InlineThreads(Threads):
     """Runs thread work on the event loop, optionally with virtual delays.
@@ -34,7 +38,7 @@ class InlineThreads(Threads):
 
     def __init__(self) -> None:
         #: Seconds that a call takes, drawn before and once more after its work is done.
-        self.delay_s: Callable[[], float] = lambda: 0.0
+        self.delay_s: Callable[[], float] = _no_delay
         self._held: dict[str, trio.Event] = {}
         self._running: set[trio.CancelScope] = set()
         self._commit = trio.CancelScope()
@@ -57,14 +61,14 @@ class InlineThreads(Threads):
 
     @override
     def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
-        if self._held or self.delay_s is not float:
+        if self._held or self.delay_s is not _no_delay:
             self._commit = report_later(partial(self.run, write), done)
         else:
             report_now(write, done)
 
     @override
     def can_start_sync(self) -> bool:
-        return self.has_async_fsync and not self._held and self.delay_s is float
+        return self.has_async_fsync and not self._held and self.delay_s is _no_delay
 
     @override
     def start_sync(self, file: File, done: OnEnded) -> bool:
@@ -73,7 +77,7 @@ class InlineThreads(Threads):
 
     @override
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        if self._held or self.delay_s is not float:
+        if self._held or self.delay_s is not _no_delay:
             return await self.run(function, *args)
         return function(*args)
 
