@@ -40,6 +40,7 @@ from chronosdb.wire.errors import ChronosError
 from tests.crash.partition_model import Model
 from tests.crash.views import SnapshotViews, store_of
 from tests.crash.watch import Tally, Watch
+from tests.support.partition_context import bare_context
 from tests.support.seeded_trio import schedule_by
 
 START_MS: Final = 1_900_000_000_000
@@ -196,8 +197,9 @@ class PartitionScript:
             options=COMMIT,
             retention=self._retention,
             on_dead_letters=lambda _partition, _letters: None,
+            context=bare_context,
         )
-        partition = plan.serve(plan.open_replica(None))
+        partition = plan.serve(plan.open_replica(None), None, may_send=lambda: True)
         log = partition.history().log
         self._note_committed(log)
         partition._committer.listeners.append(lambda: self._note_committed(log))

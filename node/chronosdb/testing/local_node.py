@@ -237,7 +237,7 @@ class LocalNode:
         end_ms = self._machine.clock.instant().to_monotonic(when_ms)
         for partition in self._machine.partitions():
             for name in partition.groups:
-                if (queue := partition.queue(name)) is not None:
+                if (queue := partition.deliveries.queue(name)) is not None:
                     until_ms = end_ms + queue.policy.ack_timeout_ms
                     for start, stop, lease in queue.next_leases(0, sys.maxsize):
                         queue.extend(start, stop, lease.member, lease.attempt, until_ms)
@@ -253,6 +253,6 @@ class LocalNode:
 
 
 def _has_work(partition: Partition, group: str) -> bool:
-    if (queue := partition.queue(group)) is None:
+    if (queue := partition.deliveries.queue(group)) is None:
         return partition.groups[group].cursor.low < partition.end_position
-    return bool(queue.leased or queue.dead_letters) or partition.has_work(group)
+    return bool(queue.leased or queue.dead_letters) or partition.deliveries.has_work(group)

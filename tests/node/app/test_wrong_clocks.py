@@ -141,7 +141,7 @@ async def test_events_that_a_wrong_clock_expired_block_none_and_come_back(clock,
 
 
 @MODES
-async def test_a_withheld_retry_keeps_its_attempts(clock, mode):
+async def test_a_retry_that_was_set_aside_keeps_its_attempts(clock, mode):
     async with alone(clock) as (node, db), db.consume("t", group="g", mode=mode) as events:
         await publish(db, "a", key="k", expires_after="1h")
         await (await anext(events)).nack("1m")
@@ -150,7 +150,7 @@ async def test_a_withheld_retry_keeps_its_attempts(clock, mode):
         assert (await receive(events, 2)).attempt == 2
 
 
-async def test_withheld_events_are_settled_once_the_step_has_stood(clock):
+async def test_events_that_were_set_aside_are_settled_once_the_step_has_stood(clock):
     async with alone(clock, clock_trust_after_ms=10_000) as (node, db):
         await publish(db, "a", expires_after="1h")
         node.step_clock(DAY_MS)
@@ -260,6 +260,21 @@ async def test_below_level_4_nothing_expires_and_no_new_record_is_written(clock)
                 assert sorted(await received(events)) == ["a", "b"]
         await node.stop()
         assert Kind.CLOCK not in {record.kind for record in open_log(node.disk).scan()}
+
+
+async def test_a_correction_at_a_start_belongs_to_the_new_epoch(clock):
+    async with broker(clock) as node:
+        node.wall.offset_ms += DAY_MS
+        async with node.library() as db:
+            await db.create_topic("t")
+            await publish(db, "a")
+        await node.stop()
+        node.wall.offset_ms -= DAY_MS
+        await node.start()
+        await trio.sleep(1)
+        await node.stop()
+        kinds = [record.kind for record in open_log(node.disk).scan()]
+        assert kinds[-2:] == [Kind.EPOCH, Kind.CLOCK]
 
 
 @pytest.mark.parametrize("put", ["before", "meanwhile"])

@@ -76,7 +76,7 @@ async def test_no_event_starts_that_a_handover_does_not_count(node, db):
     async with db.consume("t", group="g", mode="fair") as events:
         await trio.sleep(1)
         [event] = await events.poll(reserve=True)
-        next(one for one in node.partitions() if one.id.topic == "t").hand_over()
+        next(one for one in node.partitions() if one.id.topic == "t").deliveries.hand_over()
         assert not await event.start()
         assert (await anext(events)).attempt == 1
 

@@ -184,7 +184,7 @@ async def test_frequent_background_acks_let_a_publish_pass_but_no_other_write(cl
         request = await post_background_ack(client, await client.next_event())
         await client.publish(event("passes"))
         [partition] = node.node.mode.partition_manager.open_partitions()
-        assert partition.progress("g").lag == 4
+        assert partition.deliveries.progress("g").lag == 4
         with trio.fail_after(0.001):
             await client.subscribe("new")
             await client.reply(request)
@@ -198,7 +198,7 @@ async def test_leaving_a_group_does_not_wait_out_its_background_acks(clock):
                 (await anext(aiter(events))).ack_nowait()
                 await trio.sleep(0.01)
         [partition] = node.node.mode.partition_manager.open_partitions()
-        assert partition.progress("g").lag == 0
+        assert partition.deliveries.progress("g").lag == 0
 
 
 async def test_groups_without_members_are_not_visited(clock, monkeypatch):

@@ -49,14 +49,14 @@ async def test_a_retry_that_comes_due_during_a_sweep_waits_without_turns(node, c
     await client.publish(event("a"))
     await client.nack(await client.next_event(), delay_ms=10)
     [partition] = node.node.mode.partition_manager.open_partitions()
-    group = partition.group("g")
+    group = partition.deliveries.group("g")
     turns = []
 
     def may_send():
         turns.append(None)
         return len(turns) < 100
 
-    partition._dispatcher.may_send = may_send
+    partition.deliveries.may_send = may_send
     group.is_sweeping = True
     await node.wait(100)
     assert len(turns) < 5

@@ -48,6 +48,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import Row, encode_batch
 from chronosdb.wire.errors import ChronosError
 from tests.support.machines import START_MS, Life, Machines, PartialNode
+from tests.support.partition_context import bare_context
 from tests.support.partition_log import empty_journal
 from tests.support.seeded_trio import schedule_by
 from tests.support.waiting import until
@@ -150,6 +151,7 @@ class Host(PartialNode):
             log_options=world.log_options,
             options=world.commit,
             on_dead_letters=lambda _partition, _letters: None,
+            context=bare_context,
             retention=world.retention,
         )
 

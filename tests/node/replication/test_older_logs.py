@@ -66,8 +66,8 @@ async def _lead_with_a_longer_log(w: ReplicaCluster) -> Partition:
 
 def _join(partition: Partition) -> _Member:
     member = _Member()
-    partition.open_group("g", RetryPolicy())
-    partition.set_members("g", Pool([member]), joined=True)
+    partition.deliveries.open_group("g", RetryPolicy())
+    partition.deliveries.set_members("g", Pool([member]), joined=True)
     return member
 
 

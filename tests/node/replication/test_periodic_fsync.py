@@ -46,11 +46,11 @@ async def test_a_follower_syncs_rewritten_state_before_deleting_segments(
     async with world(autojump_clock, "a", "b", **set_up) as w:
         leader = await w.leader()
         await begin_group(leader, "g")
-        leader.open_group("g", RetryPolicy())
+        leader.deliveries.open_group("g", RetryPolicy())
         for n in range(60):
             await publish(leader, f"{n}", payload=bytes(200))
             await trio.sleep(0.1)
-        leader.group("g").purge([(0, 60)], SettleReason.PURGED, lambda _error: None)
+        leader.deliveries.group("g").purge([(0, 60)], SettleReason.PURGED, lambda _error: None)
         await trio.sleep(0.1)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await trio.sleep(2)

@@ -30,8 +30,8 @@ from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.lineage import Lineage
 from chronosdb.node.broker.live_settings import LiveSettings
-from chronosdb.node.broker.log_times import LogTimeKeeper
 from chronosdb.node.broker.opener import PartitionDefaults, PartitionOpener
+from chronosdb.node.broker.partition_context import partition_context
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.admin_token import read_admin_token
@@ -347,9 +347,9 @@ class Node:
         enforcer = ControlEnforcer(
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
         )
-        _install_hooks(
-            backend, settings, enforcer, server, LogTimeKeeper(clock, mode.metadata, broker)
-        )
+        opener.context = partial(partition_context, mode.metadata, backend.consumers.grace_rules)
+        clock.on_step.append(broker.review_times)
+        _install_hooks(backend, settings, enforcer, server)
         return [retention.run, settings.run, enforcer.run, backend.kafka_transactions.run]
 
     async def _listen(self) -> Listeners:
@@ -512,14 +512,13 @@ def _install_hooks(
     settings: LiveSettings,
     enforcer: ControlEnforcer,
     server: Server,
-    times: LogTimeKeeper,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
-    lineage = Lineage(backend.metadata)
+    lineage = Lineage()
 
     def led(partition: Partition) -> None:
         lineage.led(partition)
-        times.led(partition)
+        partition.review_time()
         backend.broker.relay.watch(partition)
         backend.kafka_transactions.watch(partition)
         settings.add(partition)

@@ -194,6 +194,11 @@ class Broker:
         """The cluster's feature level, which says what formats every node can read."""
         return self._metadata.view.feature_level
 
+    def review_times(self) -> None:
+        """Have the partitions correct their log times after a step of the clock, even if idle."""
+        for partition in self.open_partitions():
+            partition.review_time()
+
     def open_partitions(self) -> list[Partition]:
         """Return the partitions that this node leads, in order of topic creation."""
         return self._partition_manager.open_partitions()

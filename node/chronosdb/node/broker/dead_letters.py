@@ -76,7 +76,7 @@ class _Lane:
     def charge(self) -> None:
         """Count this queue's current size in bytes against its consumer group's memory limit."""
         source, group, since_ms, _ = self.route
-        source.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
+        source.deliveries.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
         self.charged_bytes = self.letters.nbytes
 
 
@@ -126,7 +126,7 @@ class DeadLetterPublisher:
                 async with lane.lock:
                     stored = await self._send_batch(lane)
                 if stored:
-                    await await_callback(partial(source.dead_lettered, stored))
+                    await await_callback(partial(source.deliveries.dead_lettered, stored))
                 for letter in stored:
                     _log(source, letter, source.id.topic + SUFFIX)
             except ChronosError as error:
@@ -227,7 +227,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     Raises:
         ChronosError: the first event cannot be read.
     """
-    wants = source.wants_letter
+    wants = source.deliveries.wants_letter
     wanted = list(takewhile(wants, letters))
     if not wanted:  # Retention may have deleted these events.
         return [None for _ in takewhile(lambda letter: not wants(letter), letters)]
@@ -240,12 +240,12 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
     for (letter, (batch, i), offset, _), run in zip(found, runs, strict=False):
         if wants(letter):
-            group = source.group(letter.group)
+            group = source.deliveries.group(letter.group)
             expires_ms = batch.expires(i)
             if not source.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
-            elif expires_ms is not None and expires_ms <= group.host.clock.now_ms():
-                source.expire(group, [run], expires_ms)
+            elif expires_ms is not None:
+                source.deliveries.end_expired(group, [run], expires_ms)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found

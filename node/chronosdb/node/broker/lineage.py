@@ -5,7 +5,6 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
-from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -33,16 +32,14 @@ def last_fork(view: ClusterView, partition: PartitionId) -> Fork:
 
 
 class Lineage:
-    """Gives each partition that this node leads what makes its generations unique."""
+    """Keeps the groups of a recreated topic from repeating the generations of the deleted one."""
 
-    def __init__(self, metadata: Metadata) -> None:
-        self._metadata = metadata
+    def __init__(self) -> None:
         #: For each topic that was recently closed here, the latest incarnation of its groups.
         self._closed_ms: dict[str, int] = {}
 
     def led(self, partition: Partition) -> None:
         """Prepare a partition, before any of its groups is opened."""
-        partition.set_fork(last_fork(self._metadata.view, partition.id))
         # Under a test's clock, a topic can be used, deleted and created again in one millisecond.
         partition.groups.retire(self._closed_ms.get(partition.id.topic, 0))
 

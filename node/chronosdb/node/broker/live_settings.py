@@ -70,7 +70,7 @@ class LiveSettings:
         if retention:
             self._on_retention()
         try:
-            partition.set_policy(policy_for(defaults.retry, topic.name, settings))
+            partition.deliveries.set_policy(policy_for(defaults.retry, topic.name, settings))
         except InvalidArgument as error:
             logger.warning(
                 "the retry settings of topic %s conflict with this node's defaults: %s",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from chronosdb.node.broker.counters import NodeCounters
+from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
@@ -60,6 +61,8 @@ class PartitionOpener:
         self.defaults = defaults
         #: Called with deliveries that exhausted their attempts. Set before opening a partition.
         self.on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
+        #: Returns a partition's context. Set before opening a partition.
+        self.context: Callable[[PartitionId], PartitionContext]
 
     def opening(self, identity: PartitionId, info: TopicInfo) -> OpenPartition:
         """Return the parameters for opening a partition or replica."""
@@ -74,6 +77,7 @@ class PartitionOpener:
             log_options=self.defaults.log,
             options=options_for(self.defaults.commit, info.settings),
             on_dead_letters=self.on_dead_letters,
+            context=self.context,
             counters=self.node_counters.join(identity),
             retention=retention_for(self.defaults.retention, info.name, info.settings),
             timer_memory=self._timer_memory,

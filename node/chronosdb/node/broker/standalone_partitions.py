@@ -165,7 +165,7 @@ class StandalonePartitions(PartitionManager):
                 raise
             replica.log.on_synced = lambda lsn, _epoch: synced.set(lsn)
             await self._env.threads.run(synced.set, replica.log.end_lsn)
-            partition = plan.serve(replica)
+            partition = plan.serve(replica, None, may_send=lambda: True)
         await self.hooks.on_opened(partition)
         began = trio.Event()
         partition.begin_epoch(self._node_id, info.epochs[index], lambda _: began.set())

@@ -126,7 +126,7 @@ class DeadLetters:
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, index)
-            found.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
+            found.deliveries.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
 

@@ -63,7 +63,7 @@ class Holders:
     def _leases(
         self, group: str, positions: RunSet, first_attempts: bool
     ) -> Iterator[tuple[Subscription, Run]]:
-        if (queue := self._leader.queue(group)) is None:
+        if (queue := self._leader.deliveries.queue(group)) is None:
             return
         for start, stop, lease in (piece for run in positions for piece in queue.leases(*run)):
             is_wanted = lease.stage is Stage.BUFFERED and (lease.attempt == 1 or not first_attempts)

@@ -36,7 +36,7 @@ _BLOCKS_KEPT: Final = 4
 
 def next_retries(leader: Partition, group: str, start: int, limit: int) -> RetryRows:
     """Return a group's first `limit` waiting retries from position `start` on."""
-    if (queue := leader.queue(group)) is not None:
+    if (queue := leader.deliveries.queue(group)) is not None:
         return queue.next_retries(start, limit)
     return leader.groups[group].retries.following(start, limit)
 
@@ -101,7 +101,7 @@ class OutcomeReader:
     ) -> GroupOutcome:
         """Return an event's outcome without its failures. The group must exist."""
         leader = self._leader
-        queue = self._leader.queue(group)
+        queue = self._leader.deliveries.queue(group)
         state = settled_state(leader, group, position, marks)
         if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
             name = letter_id(leader, group, leader.groups[group].since_ms, position)
@@ -147,7 +147,7 @@ class OutcomeReader:
         return await self._leader.events.in_thread(read) if newest_first else {}
 
     def _unsettled(self, group: str, position: int) -> GroupOutcome:
-        queue = self._leader.queue(group)
+        queue = self._leader.deliveries.queue(group)
         for _, _, lease in queue.leases(position, position + 1) if queue else ():
             member = self._holders.member(group, lease.member)
             worker = None if member is None else member.holder(self._leader.id.partition, position)

@@ -274,7 +274,7 @@ def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
     positions = []
     if request.state != "running":
         positions += next_retries(leader, group, start, limit)["position"].tolist()
-    if (queue := leader.queue(group)) is not None:
+    if (queue := leader.deliveries.queue(group)) is not None:
         # Any lease may belong on either list, because a retry can wait in a member's buffer.
         for first, stop, _ in queue.next_leases(start, limit):
             positions += range(first, min(stop, first + limit))

@@ -140,7 +140,7 @@ class Consumers:
             joined(None)
             self._members_changed(key, group)
             for partition in group.partitions.values():
-                partition.group(member.group).greet([member])
+                partition.deliveries.group(member.group).greet([member])
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
                     self._open_in(key, group, partition)
@@ -201,7 +201,7 @@ class Consumers:
 
     def _open_group(self, partition: Partition, group: str, mode: str) -> None:
         policy = self._broker.retry_policy(partition.id.topic)
-        partition.open_group(group, policy, mode=mode)
+        partition.deliveries.open_group(group, policy, mode=mode)
         self.on_opened(partition, group)
 
     def partitions(self, key: GroupKey) -> list[Partition]:
@@ -286,14 +286,14 @@ class Consumers:
             group = self._groups[key]
             self._members_changed(key, group)
             for partition, member in product(group.partitions.values(), gone):
-                partition.release_member(member.group, member, orderly=orderly)
+                partition.deliveries.release_member(member.group, member, orderly=orderly)
             if not group.members:
                 self._drop(key)
 
     def count_leases(self, member: Subscription) -> int:
         """Count the events that a member holds in the partitions that this node leads."""
         partitions = self.partitions((member.topic, member.group))
-        return sum(partition.in_flight(member.group, member) for partition in partitions)
+        return sum(partition.deliveries.in_flight(member.group, member) for partition in partitions)
 
     def evict(self, topic: str, group: str, name: str) -> bool:
         """Disconnect a member, and return whether it was connected to this node."""
@@ -311,7 +311,6 @@ class Consumers:
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
-        partition.take_over(self.grace_rules, lambda: self._broker.feature_level >= FeatureLevel.V2)
         for key, group in list(self._by_topic.get(partition.id.topic, {}).items()):
             if group.topic_id == partition.id.topic_id:
                 self._open_in(key, group, partition)
@@ -324,7 +323,7 @@ class Consumers:
         for key, group in self._by_topic.get(partition.id.topic, {}).items():
             if group.partitions.get(index) is partition:
                 del group.partitions[index]
-                partition.set_members(key[1], Pool(), joined=False)
+                partition.deliveries.set_members(key[1], Pool(), joined=False)
                 self._assign(key, group, changed=())
 
     async def run(self, metadata: Metadata) -> None:
@@ -395,7 +394,7 @@ class Consumers:
                     self._open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group, changed=[partition.id.partition])
-                    partition.group(key[1]).greet(group.members.values())
+                    partition.deliveries.group(key[1]).greet(group.members.values())
 
         try:
             partition.create_group(key[1], self._start(partition, key[1], group.start), on_created)
@@ -427,7 +426,7 @@ class Consumers:
             indices |= self._choose_owners(key, group)
         for index in sorted(indices):
             pool = group.own_pools[group.owners[index]] if index in group.owners else group.pool
-            group.partitions[index].set_members(key[1], pool, joined=bool(group.members))
+            group.partitions[index].deliveries.set_members(key[1], pool, joined=bool(group.members))
 
     def _choose_owners(self, key: GroupKey, group: _Group) -> set[int]:
         """Update an ordered group's owners, and return the partitions whose owner has changed."""

@@ -154,7 +154,7 @@ class ControlEnforcer:
                 del self._gates[key]
         for partition in self._consumers.partitions(key):
             self._apply_controls(partition, key)
-            group = partition.opened_group(key[1])
+            group = partition.deliveries.opened_group(key[1])
             if is_changed and key in self._gates and group is not None:
                 group.empty_buffers()  # Buffered events would escape the controls.
 
@@ -165,7 +165,9 @@ class ControlEnforcer:
     def _apply_controls(self, partition: Partition, key: GroupKey) -> None:
         info = self._controlled.get(key)
         settings = info.controls if info else {}
-        partition.apply_controls(key[1], settings, self._gates.get(key), _key_limits(info))
+        partition.deliveries.apply_controls(
+            key[1], settings, self._gates.get(key), _key_limits(info)
+        )
 
     def _renew(self, key: GroupKey, gate: Gate) -> None:
         gate.changed.set()

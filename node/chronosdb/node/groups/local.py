@@ -89,7 +89,7 @@ class LocalGroups:
         """
         moves = []
         for partition in self._led(topic, partitions):
-            at = partition.progress(name)
+            at = partition.deliveries.progress(name)
             end = partition.end_position
             position = partition.start_position(to)
             old = position if at is None else at.low
@@ -128,7 +128,7 @@ class LocalGroups:
 
 def _progress(partitions: Sequence[Partition], name: str) -> list[tuple[Partition, Progress]]:
     """Return the group's progress in each partition that has the group."""
-    found = [(partition, partition.progress(name)) for partition in partitions]
+    found = [(partition, partition.deliveries.progress(name)) for partition in partitions]
     return [(partition, at) for partition, at in found if at is not None]
 
 
@@ -165,7 +165,7 @@ def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMembe
         sorted(partition.id.partition for partition in member.partitions),
         member.credits,
         # The member may still hold deliveries of a partition that was reassigned.
-        sum(p.in_flight(member.group, member) for p in partitions),
+        sum(p.deliveries.in_flight(member.group, member) for p in partitions),
         member.member,
         member.worker.host,
         member.worker.pid,

@@ -169,7 +169,9 @@ class Subscription(Member):
             self.slots.slow_down()
 
     def _groups(self) -> dict[int, Group]:
-        groups = {one.id.partition: one.opened_group(self.group) for one in self.partitions}
+        groups = {
+            one.id.partition: one.deliveries.opened_group(self.group) for one in self.partitions
+        }
         return {index: group for index, group in groups.items() if group is not None}
 
     @override

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.sched import Run, Stage
+from chronosdb.sched import Run
 from chronosdb.wire.messages import Deliver
 
 #: The events that may be remembered although the member no longer holds them.
@@ -63,7 +63,7 @@ class Unstarted:
         self._frames.append(_Frame(self._sent, message.partition, message.since_ms, *columns))
         if self._sent - self._frames[0].stop > self._span_max:
             # The member starts nothing, or does not say so. It no longer holds the oldest events.
-            held = sum(one.queue.in_flight(self._member_id) for one in self._groups().values())
+            held = sum(one.in_flight(self._member_id) for one in self._groups().values())
             self.announce(self._sent - 2 * held - _STALE_MAX, self.announced)
             self._span_max = 2 * (held + _STALE_MAX)
 
@@ -81,6 +81,5 @@ class Unstarted:
             if group is None or group.generation != frame.generation:
                 continue
             for run, attempt in frame.runs(self.announced):
-                for start, stop, lease in group.queue.leases(*run):
-                    if lease[:2] == (self._member_id, attempt) and lease.stage is Stage.BUFFERED:
-                        yield group, (start, stop), attempt
+                for buffered in group.buffered(self._member_id, run, attempt):
+                    yield group, buffered, attempt

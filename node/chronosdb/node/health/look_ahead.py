@@ -16,7 +16,7 @@ async def look_ahead_problems(broker: Broker) -> list[Problem]:
     found = defaultdict[tuple[str, str], list[str]](list)
     pacer = Pacer()
     for partition in broker.open_partitions():
-        for group in partition.exhausted_groups():
+        for group in partition.deliveries.exhausted_groups():
             found[partition.id.topic, group].append(str(partition.id.partition))
         await pacer.step()
     return [

@@ -77,7 +77,7 @@ async def _oldest_due_ms(partition: Partition, groups: Sequence[str]) -> dict[st
     lows = {
         group: progress.low
         for group in groups
-        if (progress := partition.progress(group)) and progress.lag
+        if (progress := partition.deliveries.progress(group)) and progress.lag
     }
     reader = partition.events.reader()
 

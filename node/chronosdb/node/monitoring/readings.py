@@ -64,7 +64,7 @@ class Reading:
         if wakeup_ms is not None:
             self.overdue_ms = max(self.overdue_ms, now_ms - wakeup_ms)
         for group in partition.groups:
-            progress = partition.progress(group)
+            progress = partition.deliveries.progress(group)
             assert progress is not None
             self.lag[group] = self.lag.get(group, 0) + progress.lag
             self.leased += progress.leased

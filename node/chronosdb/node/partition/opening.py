@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
@@ -71,6 +72,8 @@ class OpenPartition:
     log_options: LogOptions
     options: CommitOptions
     on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
+    #: Returns the context for serving the partition. It is called anew for each leader epoch.
+    context: Callable[[PartitionId], PartitionContext]
     #: The topic's counters on this node; they outlive leader epochs.
     counters: Counters = field(default_factory=Counters)
     retention: RetentionLimits = KEEP_FOREVER
@@ -157,10 +160,13 @@ class OpenPartition:
             )
         return log
 
-    def serve(self, replica: OpenReplica, replication: Replication | None = None) -> Partition:
+    def serve(
+        self, replica: OpenReplica, replication: Replication | None, *, may_send: Callable[[], bool]
+    ) -> Partition:
         """Turn an open replica into a `Partition` that serves clients as the leader.
 
-        The replica must have applied its whole log.
+        The replica must have applied its whole log. `replication` is None on a standalone node.
+        Deliveries and replays pause while `may_send` returns False; see `Partition.wake_readers`.
         """
         assert replica.state.applied_lsn == replica.log.end_lsn
         # The log may have been replaced since this replica last led.
@@ -168,6 +174,7 @@ class OpenPartition:
         return Partition(
             self.env,
             self.identity,
+            self.context(self.identity),
             loop=self.loop,
             log=replica.log,
             log_lock=self.log_lock,
@@ -179,4 +186,5 @@ class OpenPartition:
             on_dead_letters=self.on_dead_letters,
             counters=self.counters,
             replication=replication,
+            may_send=may_send,
         )

@@ -6,18 +6,16 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from operator import attrgetter
-from typing import Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast
+from typing import TypeVar, TypeVarTuple
 
 import trio
 
 from chronosdb.common.retention import CLEANUP
 from chronosdb.common.reuse import REPLACE, Reuse
+from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
-from chronosdb.node.partition.delivering.fork import Fork
-from chronosdb.node.partition.delivering.grace import GraceRules
-from chronosdb.node.partition.delivering.group import Group, ignore
+from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.maintenance import maintenance
@@ -25,9 +23,8 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
-from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.firing import Firing
-from chronosdb.node.partition.stored.reader import Slice, first_since
+from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.stored.records import RosterChange
 from chronosdb.node.partition.stored.relay_records import Entry, Numbered, Serial
 from chronosdb.node.partition.trimming.limits import RetentionLimits
@@ -48,6 +45,7 @@ from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.guarded import GuardedProposal
 from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.node.partition.writing.phases import Phase
 from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
     Outcome,
@@ -56,6 +54,7 @@ from chronosdb.node.partition.writing.proposals import (
     PublishProposal,
 )
 from chronosdb.node.partition.writing.replace import ReplaceProposal
+from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.partition.writing.transactions import (
     CommitProposal,
     CommitResult,
@@ -66,7 +65,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import read_retrying
-from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, Run
+from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
@@ -86,59 +85,22 @@ class Found:
     moved_ms: int | None
 
 
-P = ParamSpec("P")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-
-
-def _method_of(
-    part: str, method: Callable[Concatenate[Any, P], T]
-) -> Callable[Concatenate[Partition, P], T]:
-    """Offer a method of a private part as the partition's own, without the cost of a second call."""
-    offered: Any = property(attrgetter(f"{part}.{method.__name__}"), doc=method.__doc__)
-    return cast("Callable[Concatenate[Partition, P], T]", offered)
 
 
 class Partition:
     """A partition that this node leads.
 
-    Other packages use its state, committer and dispatcher only through what it offers here.
+    Other packages write to it and read it through its methods, and reach its consumer groups
+    through `deliveries`.
     """
-
-    may_show = _method_of("_state", PartitionState.may_show)
-    is_stored = _method_of("_state", PartitionState.is_stored)
-
-    submit = _method_of("_committer", Committer.submit)
-    pause_writes = _method_of("_committer", Committer.pause)
-    hurry_acks = _method_of("_committer", Committer.hurry)
-    replicated = _method_of("_committer", Committer.replicated)
-    review_time = _method_of("_committer", Committer.review_time)
-    commit_activity = _method_of("_committer", Committer.activity)
-
-    open_group = _method_of("_dispatcher", Dispatcher.open_group)
-    group = _method_of("_dispatcher", Dispatcher.group)
-    opened_group = _method_of("_dispatcher", Dispatcher.opened)
-    queue = _method_of("_dispatcher", Dispatcher.queue)
-    progress = _method_of("_dispatcher", Dispatcher.progress)
-    in_flight = _method_of("_dispatcher", Dispatcher.in_flight)
-    has_work = _method_of("_dispatcher", Dispatcher.has_work)
-    group_generation = _method_of("_dispatcher", Dispatcher.generation)
-    exhausted_groups = _method_of("_dispatcher", Dispatcher.exhausted_groups)
-    set_members = _method_of("_dispatcher", Dispatcher.set_members)
-    release_member = _method_of("_dispatcher", Dispatcher.release)
-    set_policy = _method_of("_dispatcher", Dispatcher.set_policy)
-    apply_controls = _method_of("_dispatcher", Dispatcher.apply_controls)
-    wants_letter = _method_of("_dispatcher", Dispatcher.wants)
-    charge_letters = _method_of("_dispatcher", Dispatcher.charge_letters)
-    dead_lettered = _method_of("_dispatcher", Dispatcher.dead_lettered)
-    expect_reader = _method_of("_dispatcher", Dispatcher.expect_reader)
-    hand_over = _method_of("_dispatcher", Dispatcher.hand_over)
-    hand_over_and_wait = _method_of("_dispatcher", Dispatcher.hand_over_and_wait)
 
     def __init__(
         self,
         env: Environment,
         identity: PartitionId,
+        context: PartitionContext,
         *,
         loop: CommitLoop,
         log: Log,
@@ -150,7 +112,8 @@ class Partition:
         retention: RetentionLimits,
         on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None],
         counters: Counters,
-        replication: Replication | None = None,
+        replication: Replication | None,
+        may_send: Callable[[], bool],
     ) -> None:
         self.id = identity
         self._acks = Acks(options.acks)
@@ -181,9 +144,12 @@ class Partition:
             counters=counters,
             limits=Limits(identity.topic, options.max_delay_ms, options.max_pending),
             name=name,
+            feature_level=context.feature_level,
+            created_ms=context.created_ms,
             replication=replication,
         )
-        self._dispatcher = Dispatcher(
+        #: The partition's consumer groups, with their members and leases.
+        self.deliveries = Dispatcher(
             env,
             identity.partition,
             loop=loop,
@@ -194,22 +160,38 @@ class Partition:
             on_dead_letters=weakly(self._report_dead_letters),
             on_corruption=partial(step_down, replication),
             record_bytes=max_batch_bytes,
+            fork=context.fork,
+            grace_rules=context.grace_rules,
+            may_send=may_send,
         )
-        self.withdrawals = Withdrawals(env.clock, state, self._committer, self._dispatcher)
+        self.withdrawals = Withdrawals(env.clock, state, self._committer, self.deliveries)
+        self._add_maintenance(env, loop, reads, options, retention, name=name)
+
+    def _add_maintenance(
+        self,
+        env: Environment,
+        loop: CommitLoop,
+        reads: ReadResources,
+        options: CommitOptions,
+        retention: RetentionLimits,
+        *,
+        name: str,
+    ) -> None:
+        """Create the parts that index, erase and trim the log in the background."""
         save = self._committer.save_views
         self._indexer = maintenance(
-            env, state, reads, options, loop, lock=log_lock, save=save, name=name
+            env, self._state, reads, options, loop, lock=self.log_lock, save=save, name=name
         )
         self.trimmer = LogTrimmer(
             env.threads,
-            log,
-            state,
+            self._log,
+            self._state,
             self._committer,
             events=self.events,
-            counters=counters,
+            counters=self.counters,
             limits=retention,
             window_ms=options.dedup_window_ms,
-            record_bytes=max_batch_bytes,
+            record_bytes=self._max_batch_bytes,
             name=name,
         )
 
@@ -227,7 +209,7 @@ class Partition:
     def __del__(self) -> None:
         """Free the parts, which refer to each other. Late requests may use them until now."""
         if self.closed.is_set():
-            self._dispatcher.dispose()
+            self.deliveries.dispose()
 
     def _report_dead_letters(self, letters: Sequence[DeadLetter]) -> None:
         self._on_dead_letters(self, letters)
@@ -242,7 +224,7 @@ class Partition:
             LogFailed: the disk failed; the partition is unusable until a restart.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(unless_corrupt, self._replication, self._dispatcher.run)
+            nursery.start_soon(unless_corrupt, self._replication, self.deliveries.run)
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             task_status.started()
 
@@ -294,42 +276,48 @@ class Partition:
         """The level whose records every replica can read."""
         return self._committer.feature_level()
 
-    def use_metadata(self, feature_level: Callable[[], int], created_ms: int | None) -> None:
-        """Take the cluster's feature level, and the time of the topic's creation if it is known."""
-        self._committer.feature_level = feature_level
-        if created_ms is not None:
-            self._committer.stamper.created_ms = created_ms
+    def submit(self, proposal: Proposal) -> None:
+        """Queue a change to the log. The proposal's callbacks get the outcome.
 
-    def set_fork(self, fork: Fork) -> None:
-        """Make delivery tokens differ from those of other logs. Call before opening a group."""
-        self._dispatcher.fork = fork
+        Raises:
+            Overloaded: the write queue is full, or the node is stopping.
+            NotLeader: this node no longer leads the partition.
+        """
+        self._committer.submit(proposal)
 
-    def take_over(self, rules: GraceRules, logs_failures: Callable[[], bool]) -> None:
-        """Take over the deliveries of the previous leader."""
-        self._dispatcher.take_over(rules)
-        self._dispatcher.failures.is_enabled = logs_failures
+    def pause_writes(self, is_paused: bool) -> None:
+        """Stop or resume writing, so that another replica can catch up and become the leader."""
+        self._committer.pause(is_paused)
 
-    def send_only_while(self, condition: Callable[[], bool]) -> None:
-        """Pause deliveries and replays while a condition is false; see `wake_readers`."""
-        self._dispatcher.may_send = condition
+    def hurry_acks(self) -> None:
+        """Commit the acks that would otherwise wait for the partition's next write."""
+        self._committer.hurry()
 
-    def may_send(self) -> bool:
-        """Tell whether events may be sent to clients now."""
-        return self._dispatcher.may_send()
+    def replicated(self) -> None:
+        """Continue the write that waits for other replicas, because one has made progress."""
+        self._committer.replicated()
+
+    def review_time(self) -> None:
+        """Correct the log's time now if it is ahead of the clock, instead of at the next write."""
+        self._committer.review_time()
+
+    def commit_activity(self) -> tuple[Phase, float]:
+        """Return the phase of the current write, and its age in seconds."""
+        return self._committer.activity()
+
+    def may_show(self, offset: int) -> bool:
+        """Tell whether the event at `offset` may be shown to clients: it has not been erased."""
+        return self._state.may_show(offset)
+
+    def is_stored(self, offset: int) -> bool:
+        """Tell whether the log still holds the event at `offset`."""
+        return self._state.is_stored(offset)
 
     def wake_readers(self) -> None:
         """Let deliveries and replays look for work again."""
-        self._dispatcher.wake()
+        self.deliveries.wake()
         for replay in list(self._committer.listeners):
             replay()
-
-    def in_memory(self, due: Due) -> list[Slice] | None:
-        """Return fired events, unless that needs a disk read."""
-        return self._dispatcher.in_memory(due)
-
-    def expire(self, group: Group, runs: list[Run], expires_ms: int) -> None:
-        """End a group's deliveries of events that have expired."""
-        self._dispatcher.sender.expirer.end(group, runs, expires_ms)
 
     @property
     def log_bytes(self) -> int:
@@ -355,10 +343,10 @@ class Partition:
     def stop(self) -> None:
         """Begin a clean shutdown: finish queued writes, write a checkpoint and close the log."""
         if self._replication is None:
-            self._dispatcher.hand_over()
+            self.deliveries.hand_over()
         self._stopping = True
         self.trimmer.stop()
-        self._dispatcher.stop()
+        self.deliveries.stop()
         self._committer.stop()
 
     def depose(self, error: ChronosError) -> None:
@@ -368,7 +356,7 @@ class Partition:
         """
         self._stopping = True
         self.trimmer.stop()
-        self._dispatcher.stop()
+        self.deliveries.stop()
         self._committer.depose(error)
 
     def publish(
@@ -519,7 +507,7 @@ class Partition:
 
     def _begin_roster(self, name: str) -> None:
         """Give a new or reset group an empty roster. Without any, its leases count as unknown."""
-        if self._dispatcher.grace_rules.is_enabled():
+        if self.deliveries.grace_rules.is_enabled():
             self._committer.submit(proposals.roster(None, RosterChange(name), ignore))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
@@ -530,9 +518,9 @@ class Partition:
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
-                if self._dispatcher.has_deliveries(name):
+                if self.deliveries.has_deliveries(name):
                     self.withdrawals.lose_leases(name)
-                self._dispatcher.renew_group(name)
+                self.deliveries.renew_group(name)
             outcome(error)
 
         self._committer.submit(proposals.reset_group(name, position, reset))
@@ -542,7 +530,7 @@ class Partition:
         """Delete a group that has no members."""
 
         def ended(error: ChronosError | None) -> None:
-            position = self._dispatcher.close_group(name) if error is None else None
+            position = self.deliveries.close_group(name) if error is None else None
             if position is not None:
                 self._recreate_group(name, position)
             outcome(error)
@@ -554,8 +542,8 @@ class Partition:
 
         def begun(error: ChronosError | None) -> None:
             # A repeated deletion recreates the group again, which must not repeat deliveries.
-            if error is None and self._dispatcher.is_stale(name):
-                self._dispatcher.renew_group(name)
+            if error is None and self.deliveries.is_stale(name):
+                self.deliveries.renew_group(name)
 
         with suppress(Overloaded, NotLeader):  # The members have to rejoin anyway.
             self._committer.submit(proposals.create_group(name, position, begun))
@@ -657,9 +645,9 @@ class Partition:
         def written(error: ChronosError | None) -> None:
             if error is None and self._state.groups.get(name) is saved:
                 self.counters.retried -= len(rows)  # The record has just counted as failures.
-                if (queue := self._dispatcher.queue(name)) is not None:
+                if (queue := self.deliveries.queue(name)) is not None:
                     queue.reschedule(rows)
-                    self._dispatcher.wake()
+                    self.deliveries.wake()
             outcome(error)
 
         self._committer.submit(proposals.retry(name, saved, rows, written))

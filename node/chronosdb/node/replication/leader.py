@@ -203,7 +203,7 @@ class Leadership(Replication, LeaderEpoch):
             # No writes to pause yet; do not wait for the initial apply, which can take minutes.
             return self._isr.has(to, self.log.end_lsn)
         with trio.move_on_after(_HANDOVER_S):
-            await partition.hand_over_and_wait()
+            await partition.deliveries.hand_over_and_wait()
         partition.pause_writes(True)
         caught_up = False
         try:
@@ -236,7 +236,7 @@ class Leadership(Replication, LeaderEpoch):
             self.depose("the node is shutting down")
         else:
             if not self._followers:  # Followers may have stopped too, and the write would hang.
-                self._partition.hand_over()
+                self._partition.deliveries.hand_over()
             self._partition.stop()
 
     def _end(self) -> None:
@@ -293,8 +293,9 @@ class Leadership(Replication, LeaderEpoch):
 
     async def _serve(self) -> None:
         """Build the partition on the replica's state, and serve it until it stops or is deposed."""
-        self._partition = partition = self._plan.serve(self._opened, self)
-        partition.send_only_while(lambda: self._context.lease.held)
+        lease = self._context.lease
+        partition = self._plan.serve(self._opened, self, may_send=lambda: lease.held)
+        self._partition = partition
         await self._context.hooks.on_opened(partition)
         async with trio.open_nursery() as nursery:
             await nursery.start(partition.serve)

@@ -148,7 +148,7 @@ class _Search:
             return "" if expired or position is None else "waits for a first group"
         for name, group in groups.items():
             # An expired event stays unsettled until the group has a member again.
-            progress = partition.progress(name) if expired else None
+            progress = partition.deliveries.progress(name) if expired else None
             if not group.cursor.is_settled(position) and (progress is None or progress.leased):
                 return f"is unfinished in group {name!r}"
         return ""

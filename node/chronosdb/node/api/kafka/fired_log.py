@@ -111,7 +111,7 @@ class FiredLog:
 
     def follow(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after every commit, until the returned function is called."""
-        self._partition.expect_reader()
+        self._partition.deliveries.expect_reader()
         return self._partition.history().follow(listener)
 
     async def read(self, position: int, nbytes: int, now_ms: int) -> FiredEvents:
@@ -149,7 +149,7 @@ class FiredLog:
         if (
             end - position <= _TAIL
             and (due := events.cached.fired([(position, end)])).size
-            and (slices := self._partition.in_memory(due))
+            and (slices := self._partition.deliveries.in_memory(due))
         ):
             return due, events.shown(due.offsets, slices)
         due, pages = await events.at_positions([(position, end)], nbytes, skip_lost=True)

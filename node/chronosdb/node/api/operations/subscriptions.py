@@ -284,7 +284,7 @@ class SubscriptionOperations(BaseSession):
             self._backend.consumers.leave(member, orderly=True)
 
     def _group(self, member: Subscription, partition: int) -> Group:
-        return self._broker.partition(member.topic, partition).group(member.group)
+        return self._broker.partition(member.topic, partition).deliveries.group(member.group)
 
 
 async def _succeeded(result: Future[ChronosError | None]) -> None:

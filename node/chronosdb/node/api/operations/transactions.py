@@ -56,17 +56,17 @@ class TransactionOperations(BaseSession):
         runs = [(start, stop) for start, stop, _ in held]
         member = None if subscription is None else self._subscriptions.get(subscription)
         leader = await self._partition(topic, partition)
-        opened = leader.opened_group(group)
+        opened = leader.deliveries.opened_group(group)
         if opened and member and (member.topic, member.group) == (topic, group):
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, since_ms)
 
         def are_leased() -> bool:
-            own = leader.opened_group(group)
+            own = leader.deliveries.opened_group(group)
             return member is not None and own is not None and own.holds(member, held, since_ms)
 
         def settled() -> None:
-            leader.group(group).transacted(runs)
+            leader.deliveries.group(group).transacted(runs)
 
         inputs = Inputs(group, runs, are_leased, settled)
         return await self._backend.transactions.commit(leader, token, inputs, effects)

@@ -13,12 +13,11 @@ import trio
 
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
-from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
-from chronosdb.sched import RunSet, Stage
+from chronosdb.sched import Stage
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost
 
@@ -29,8 +28,6 @@ _FIRST_READ_S: Final = 1.0
 _NEXT_READ_S: Final = 0.01
 #: The pause after a turn that gave nothing, because the group waits for its rate or for a read.
 _RETRY_S: Final = 0.001
-#: An id that no member has.
-_FORMER_HOLDER: Final = 0
 
 
 class PullMember:
@@ -58,11 +55,11 @@ class PullMember:
     def has_leases(self) -> bool:
         """Whether a pulled event still awaits its ack."""
         member = self.subscription
-        return any(p.in_flight(self._group, member) for p in member.partitions)
+        return any(p.deliveries.in_flight(self._group, member) for p in member.partitions)
 
     def ready(self) -> list[Partition]:
         """Return the partitions that have an event to deliver."""
-        return [one for one in self.subscription.partitions if one.has_work(self._group)]
+        return [one for one in self.subscription.partitions if one.deliveries.has_work(self._group)]
 
     async def watch(self, node: str, wait_s: float) -> None:
         """Wait until an event is ready. This ends the earlier wait that `node` has abandoned."""
@@ -88,7 +85,7 @@ class PullMember:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
                     while member.credits and self._has_room() and (ready := self.ready()):
                         self._turn += 1  # Take turns, so that no partition starves the others.
-                        ready[self._turn % len(ready)].group(self._group).host.wake()
+                        ready[self._turn % len(ready)].deliveries.group(self._group).wake()
                         taken = len(frames)
                         with trio.move_on_after(_NEXT_READ_S):
                             await self._waiters.park()
@@ -108,7 +105,7 @@ class PullMember:
         member = self.subscription
         led = {one.id.partition: one for one in member.partitions} if frames else {}
         for index, since_ms, positions, attempts in frames:
-            group = led[index].opened_group(self._group) if index in led else None
+            group = led[index].deliveries.opened_group(self._group) if index in led else None
             if group is not None and group.generation == since_ms:
                 for position, attempt in zip(positions.cast("q"), attempts.cast("H"), strict=True):
                     if member.holder(index, position) == worker:
@@ -116,13 +113,17 @@ class PullMember:
 
     async def settle(self, leader: Partition, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
-        progress = leader.progress(self._group)
-        since_ms = None if progress is None else leader.group_generation(self._group)
+        progress = leader.deliveries.progress(self._group)
+        since_ms = None if progress is None else leader.deliveries.generation(self._group)
         current = [lease for lease in request.leases if lease.since_ms == since_ms]
         lost = [lease for lease in request.leases if lease.since_ms != since_ms]
         replies = []
         if request.verdict == "ack":
-            replies = self._ack(leader.group(self._group), current) if current else []
+            if current:
+                attempts = [(lease.position, lease.attempt) for lease in current]
+                replies = leader.deliveries.group(self._group).ack_attempts(
+                    self.subscription, attempts
+                )
         else:
             for lease in current:
                 reply = Future[ChronosError | None]()
@@ -135,48 +136,13 @@ class PullMember:
                 raise error
         return lost
 
-    def _delay_ms(self, leader: Partition, request: SettleLeases, lease: Lease) -> int | None:
-        """Return the delay of a nack, or None for the group's backoff."""
-        queue = leader.queue(self._group)
-        if request.ms is None or not request.at_least or queue is None:
-            return request.ms
-        held = queue.leases(lease.position, lease.position + 1)
-        backoff_ms = queue.policy.delay_ms(
-            1 + max((one.failures for *_, one in held), default=0), 0
-        )
-        is_below_jitter = request.ms <= backoff_ms * (1 - queue.policy.jitter)
-        return None if is_below_jitter else max(request.ms, backoff_ms)
-
-    def _ack(self, group: Group, leases: list[Lease]) -> list[Future[ChronosError | None]]:
-        """Ack events in ranges, and return the outcomes."""
-        member = self.subscription
-        attempts = {(one.position, one.attempt) for one in leases}
-        acked = RunSet((position, position + 1) for position, _ in sorted(attempts))
-        held = RunSet(
-            (position, position + 1)
-            for run in acked
-            for start, stop, lease in group.queue.leases(*run)
-            for position in range(start, stop)
-            if lease.member == member.id and (position, lease.attempt) in attempts
-        )
-        late = [gap for run in acked for gap in held.gaps(*run)]
-        replies = []
-        # A late ack counts, but must not free the key while another client handles the event.
-        for runs, holder in ((list(held), member.id), (late, _FORMER_HOLDER)):
-            if runs:
-                replies.append(reply := Future[ChronosError | None]())
-                group.ack(runs, reply.set, member=holder)
-        return replies
-
     def _apply(self, leader: Partition, request: SettleLeases, lease: Lease, done: Outcome) -> bool:
         """Nack, release or extend a lease, and return whether it was still held."""
         member = self.subscription
         runs = [(lease.position, lease.position + 1)]
-        group = leader.group(self._group)
-        before = group.queue.leases(*runs[0])
+        group = leader.deliveries.group(self._group)
         stage = Stage.CLAIMED if request.cooperative else Stage.STARTED
-        group.resume(member, runs, lease.attempt, lease.since_ms, stage)
-        if group.queue.leases(*runs[0]) != before:
+        if group.try_resume(member, lease.position, lease.attempt, lease.since_ms, stage):
             member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
         holder = member.holder(request.partition, lease.position)
@@ -184,11 +150,14 @@ class PullMember:
             return False
         try:
             if request.verdict != "extend" and request.release is None:
+                delay_ms = request.ms
+                if delay_ms is not None and request.at_least:
+                    delay_ms = group.delay_of_at_least(lease.position, delay_ms)
                 group.nack(
                     member,
                     lease.position,
                     lease.attempt,
-                    delay_ms=self._delay_ms(leader, request, lease),
+                    delay_ms=delay_ms,
                     reason=request.reason,
                     outcome=done,
                     final=request.verdict == "dead_letter",
@@ -200,7 +169,7 @@ class PullMember:
         except LeaseLost:
             return False
         if request.claims:
-            if not group.queue.leases(*runs[0]):
+            if not group.is_leased(lease.position):
                 return False  # It was erased, which only a started event may ignore.
             group.claim(member, runs, lease.attempt, lease.since_ms)
         elif request.release == "unstarted":

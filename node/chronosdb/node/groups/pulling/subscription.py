@@ -69,7 +69,7 @@ class PullSubscription(Subscription):
         """Drop the names of ended leases, once they outnumber the others."""
         for partition in self.partitions:
             index = partition.id.partition
-            queue = partition.queue(self.group)
+            queue = partition.deliveries.queue(self.group)
             holders = self._holders[index]
             if queue is not None and len(holders) > 2 * queue.leased + _STALE_MAX:
                 leased = (at for one in queue.leases(*_ALL_POSITIONS) for at in range(*one[:2]))

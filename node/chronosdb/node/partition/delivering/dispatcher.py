@@ -89,9 +89,6 @@ class Progress:
 class Dispatcher:
     """Delivers one partition's events to its consumer groups."""
 
-    #: Changes when the log may have lost committed records, whose positions are then used again.
-    fork = Fork()
-
     def __init__(
         self,
         env: Environment,
@@ -105,8 +102,12 @@ class Dispatcher:
         on_dead_letters: Callable[[Sequence[DeadLetter]], None],
         on_corruption: Callable[[CorruptRecord], None],
         record_bytes: int,
+        fork: Fork,
+        grace_rules: GraceRules,
+        may_send: Callable[[], bool],
     ) -> None:
         self._env = env
+        self._fork = fork
         self._partition = partition
         self._state = state
         self._events = events
@@ -136,7 +137,7 @@ class Dispatcher:
             counters,
             spawn=partial(self._spawn, self.wake),
             turn=self._serve_now,
-            expirer=Expirer(env.clock, agenda, self.opened),
+            expirer=Expirer(env.clock, agenda, self.opened_group),
         )
         #: Called with each group that is opened, before its first delivery.
         self.on_open: Callable[[Group], None] = lambda _group: None
@@ -147,7 +148,8 @@ class Dispatcher:
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
         self._recovered_end = committer.end_position
-        self.grace_rules = GraceRules()
+        self.grace_rules = grace_rules
+        #: When `run` began, on the monotonic clock. Members can resume their leases from then on.
         self._led_ms = 0
         self._handovers = 0
         #: Whether the node has been without its lease, and so has refused acks and renewals.
@@ -160,12 +162,7 @@ class Dispatcher:
         self._stopping = False
         #: False when another node may be leading. Checked on every turn, because a paused process
         #: receives no notification. Call `wake` when the result changes.
-        self.may_send: Callable[[], bool] = lambda: True
-
-    def take_over(self, rules: GraceRules) -> None:
-        """Start the time in which members can resume the leases of the former leader."""
-        self.grace_rules = rules
-        self._led_ms = self._env.clock.monotonic_ms()
+        self.may_send = may_send
 
     def hand_over(self) -> list[Future[ChronosError | None]]:
         """Log each group's leases for the next leader, and return a future for each record.
@@ -245,7 +242,7 @@ class Dispatcher:
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.generation = self.generation(name)
-            group.reset_ms = self.fork.reset_ms(saved.since_ms)
+            group.reset_ms = self._fork.reset_ms(saved.since_ms)
             group.grace_rules = self.grace_rules
             group.led_ms = self._led_ms
             if group.is_recovered and saved.roster is not None:
@@ -267,7 +264,7 @@ class Dispatcher:
         number changes then, so that an old ack cannot settle a new delivery. It is the time of the
         group's creation or last reset, plus the id of any fork.
         """
-        return self.fork.generation(self._state.groups[name].since_ms)
+        return self._fork.generation(self._state.groups[name].since_ms)
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set every group's retry policy. Existing leases and retries keep their deadlines."""
@@ -399,7 +396,7 @@ class Dispatcher:
         self._prefetcher.wake()
         self._wake_group(name)
 
-    def release(self, name: str, member: Member, *, orderly: bool = True) -> None:
+    def release_member(self, name: str, member: Member, *, orderly: bool = True) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         if (group := self._groups.get(name)) is not None:
             group.grace.leave(member, orderly=orderly or self._stopping)
@@ -417,7 +414,7 @@ class Dispatcher:
             )
         return group
 
-    def opened(self, name: str) -> Group | None:
+    def opened_group(self, name: str) -> Group | None:
         """Return a group, or None if it is not open."""
         return self._groups.get(name)
 
@@ -426,7 +423,12 @@ class Dispatcher:
         durable = self._state.outcomes.withdrawn
         return durable.overlaps(start, stop) + self.withdrawing.overlaps(start, stop)
 
-    def wants(self, letter: DeadLetter) -> bool:
+    def end_expired(self, group: Group, runs: list[Run], expires_ms: int) -> None:
+        """End a group's deliveries of events that expire at `expires_ms`, if that has passed."""
+        if expires_ms <= self._env.clock.now_ms():
+            self.sender.expirer.end(group, runs, expires_ms)
+
+    def wants_letter(self, letter: DeadLetter) -> bool:
         """Tell whether a failed event should still be published to the dead-letter topic.
 
         It should not if it was acked meanwhile, or if its consumer group was reset or deleted.
@@ -451,7 +453,11 @@ class Dispatcher:
 
     def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
         """Mark events as done for their consumer group, now that the dead-letter topic has them."""
-        runs = [(letter.position, letter.position + 1) for letter in letters if self.wants(letter)]
+        runs = [
+            (letter.position, letter.position + 1)
+            for letter in letters
+            if self.wants_letter(letter)
+        ]
         if runs:
             self._groups[letters[0].group].purge(RunSet(runs), SettleReason.DEAD_LETTERED, outcome)
         else:
@@ -459,6 +465,7 @@ class Dispatcher:
 
     async def run(self) -> None:
         """Deliver until stopped, and host the background reads until cancelled."""
+        self._led_ms = self._env.clock.monotonic_ms()
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -12,6 +12,7 @@ from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Failure, RunSet
 from chronosdb.wire.errors import NotLeader, Overloaded
 from chronosdb.wire.messages import ErrorTrace, WorkerInfo
@@ -35,8 +36,10 @@ class FailureWriter:
     def __init__(self, partition: int, committer: Committer) -> None:
         self._partition = partition
         self._committer = committer
-        #: Tells whether every node can read FAILURE records, and the trace headers of dead letters.
-        self.is_enabled: Callable[[], bool] = lambda: False
+
+    def is_enabled(self) -> bool:
+        """Tell whether all nodes can read FAILURE records and the trace headers of dead letters."""
+        return self._committer.feature_level() >= FeatureLevel.V2
 
     def write(
         self,

@@ -25,6 +25,7 @@ from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
+from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     Failure,
     FairQueue,
@@ -34,6 +35,7 @@ from chronosdb.sched import (
     KeyLimits,
     RetryPolicy,
     RetryRows,
+    RunSet,
     Stage,
 )
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
@@ -50,6 +52,8 @@ _COMMIT_MS: Final = 5000
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: How long a key waits for a member to hand back a buffered event, before it goes on without it.
 _RETURN_MS: Final = 200
+#: An id that no member has.
+_FORMER_HOLDER: Final = 0
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
 
@@ -113,6 +117,10 @@ class Group:
         if self._grace is None:
             self._grace = Grace(self, self.grace_rules, self.led_ms)
         return self._grace
+
+    def wake(self) -> None:
+        """Give the group a turn soon, because a member may accept events."""
+        self.host.wake()
 
     def greet(self, members: Iterable[Member]) -> None:
         """Ask any of `members` that may hold earlier leases to report them; see `Grace.greet`."""
@@ -334,6 +342,15 @@ class Group:
         if since_ms and self._is_current(since_ms):
             self.grace.resume(member, runs, attempt, stage=stage)
 
+    def try_resume(
+        self, member: Member, position: int, attempt: int, since_ms: int, stage: Stage
+    ) -> bool:
+        """Call `resume` for one event, and return whether that changed its lease."""
+        run = position, position + 1
+        before = self.queue.leases(*run)
+        self.resume(member, [run], attempt, since_ms, stage)
+        return self.queue.leases(*run) != before
+
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
         member.begin_lease(self.queue.policy.ack_timeout_ms)
@@ -432,6 +449,61 @@ class Group:
         acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
         # In a keyed group the key's next event waits for this commit, so the ack is always urgent.
         self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
+
+    def ack_attempts(
+        self, member: Member, attempts: Iterable[tuple[int, int]]
+    ) -> list[Future[ChronosError | None]]:
+        """Ack deliveries, given as (position, attempt), and return a future for each write.
+
+        This is for a member that stands for several clients. The ack of an earlier attempt counts
+        too, but does not free the event's key, because another client may be handling the event.
+        """
+        wanted = set(attempts)
+        acked = RunSet((position, position + 1) for position, _ in sorted(wanted))
+        held = RunSet(
+            (position, position + 1)
+            for run in acked
+            for start, stop, lease in self.queue.leases(*run)
+            for position in range(start, stop)
+            if lease.member == member.id and (position, lease.attempt) in wanted
+        )
+        late = [gap for run in acked for gap in held.gaps(*run)]
+        writes = []
+        for runs, holder in ((list(held), member.id), (late, _FORMER_HOLDER)):
+            if runs:
+                written = Future[ChronosError | None]()
+                self.ack(runs, written.set, member=holder)
+                writes.append(written)
+        return writes
+
+    def delay_of_at_least(self, position: int, least_ms: int) -> int | None:
+        """Return the `delay_ms` for a nack that asks for the backoff, but at least `least_ms`.
+
+        None stands for the usual backoff with its jitter, which is then always long enough.
+        """
+        policy = self.queue.policy
+        leases = self.queue.leases(position, position + 1)
+        failures = max((lease.failures for *_, lease in leases), default=0)
+        backoff_ms = policy.delay_ms(1 + failures, 0)
+        if least_ms <= backoff_ms * (1 - policy.jitter):
+            return None
+        return max(least_ms, backoff_ms)
+
+    def is_leased(self, position: int) -> bool:
+        """Tell whether any member holds a lease on an event."""
+        return bool(self.queue.leases(position, position + 1))
+
+    def in_flight(self, member_id: int) -> int:
+        """Count the events that are leased to a member."""
+        return self.queue.in_flight(member_id)
+
+    def buffered(self, member_id: int, run: Run, attempt: int) -> list[Run]:
+        """Return the parts of `run` that a member holds for this attempt and has not started."""
+        return [
+            (start, stop)
+            for start, stop, lease in self.queue.leases(*run)
+            if lease[:2] == (member_id, attempt) and lease.stage is Stage.BUFFERED
+        ]
 
     def holds(self, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int) -> bool:
         """Tell whether a member holds all these (start, stop, attempt) leases.

@@ -231,7 +231,7 @@ class Withdrawals:
 
         The result is 0 once all members have reported their leases, or those have timed out.
         """
-        group = self._dispatcher.opened(name)
+        group = self._dispatcher.opened_group(name)
         if name not in self._lost or (group is not None and group.grace.is_complete):
             return 0
         unknown, since_ms = self._lost[name]

@@ -173,11 +173,13 @@ class Committer:
         counters: Counters,
         limits: Limits,
         name: str,
-        replication: Replication | None = None,
+        feature_level: Callable[[], int],
+        created_ms: int,
+        replication: Replication | None,
     ) -> None:
         self._env = env
         #: Returns the cluster's feature level, once this node leads the partition.
-        self.feature_level: Callable[[], int] = int
+        self.feature_level = feature_level
         #: None on a standalone node.
         self._replication = replication
         self._loop = loop
@@ -210,7 +212,7 @@ class Committer:
             timings=counters.disk.checkpoint_s,
             name=name,
         )
-        self.stamper = Stamper(env.clock, log, state.times)
+        self.stamper = Stamper(env.clock, log, state.times, created_ms)
         self._loader = Loader(env, state.timers, self._checkpointer)
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
@@ -582,7 +584,13 @@ class Committer:
         for proposal, error in decisions.refused:
             self._answers.refuse([proposal], error)
         now_ms = decisions.staging.now_ms
-        if self._log.last_ts_ms > now_ms and not is_exclusive and self._must_correct(now_ms):
+        if (
+            self._log.last_ts_ms > now_ms
+            and not is_exclusive
+            # No record may be added to the former epoch. `review_time` corrects the time later.
+            and decisions.staging.epoch == self._state.epoch
+            and self._must_correct(now_ms)
+        ):
             decisions.drafts.insert(0, self.stamper.correction(now_ms, self._state.epoch))
         group = decisions.group()
         if (self._state.times.offset_ms or self._env.clock.floor_ms) and group.drafts:

@@ -17,12 +17,12 @@ _CORRECTED_MS: Final = 2000
 class Stamper:
     """Relates one log's time to the clock of its leader."""
 
-    def __init__(self, clock: Clock, log: Log, times: LogTime) -> None:
+    def __init__(self, clock: Clock, log: Log, times: LogTime, created_ms: int) -> None:
         self._clock = clock
         self._log = log
         self._times = times
         #: When the topic was created.
-        self.created_ms = 0
+        self._created_ms = created_ms
 
     @property
     def last_ms(self) -> int:
@@ -32,7 +32,7 @@ class Stamper:
     def reached_ms(self, now_ms: int) -> int:
         """Return the time by which events expire. A clock that is behind must not revive them."""
         last_ms = self._log.last_ts_ms - self._times.offset_ms
-        if last_ms <= now_ms or self._clock.refutes(last_ms, self.created_ms):
+        if last_ms <= now_ms or self._clock.refutes(last_ms, self._created_ms):
             return now_ms
         return last_ms
 

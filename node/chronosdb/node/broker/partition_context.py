@@ -1,0 +1,22 @@
+"""Gathers from the metadata what a partition needs before it can serve."""
+
+from __future__ import annotations
+
+from chronosdb.node.broker.lineage import last_fork
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.context import PartitionContext
+from chronosdb.node.partition.delivering.grace import GraceRules
+from chronosdb.node.partition.partition_id import PartitionId
+
+
+def partition_context(
+    metadata: Metadata, grace_rules: GraceRules, identity: PartitionId
+) -> PartitionContext:
+    """Return the context of a partition that this node is about to lead."""
+    topic = metadata.view.topics.get(identity.topic)
+    return PartitionContext(
+        feature_level=lambda: metadata.view.feature_level,
+        created_ms=0 if topic is None else topic.created_ms,
+        fork=last_fork(metadata.view, identity),
+        grace_rules=grace_rules,
+    )
