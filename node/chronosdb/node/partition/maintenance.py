@@ -26,7 +26,10 @@ def maintenance(
     save: Callable[[], Awaitable[None]],
     name: str,
 ) -> Indexer:
-    """Create a replica's indexer. `lock` guards changes to its log, and `save` writes a checkpoint."""
+    """Create a replica's indexer, which also indexes keys and removes erased bytes.
+
+    `lock` guards changes to the replica's log, and `save` writes a checkpoint.
+    """
     delay_ms = options.erasure_delay_ms
     remover = Remover(env, state, loop=loop, lock=lock, save=save, delay_ms=delay_ms, name=name)
     chores = KeyIndexer(env.threads, state, name), remover

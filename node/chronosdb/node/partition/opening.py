@@ -52,7 +52,7 @@ class OpenReplica:
     state: PartitionState
     #: Covers the whole log, including uncommitted records.
     epochs: EpochHistory
-    #: How far the log was durable, according to the checkpoint that was found beside it.
+    #: How far the log was durable at its last checkpoint. A shorter log has lost records.
     checkpointed_lsn: int = 0
 
 
@@ -89,8 +89,10 @@ class OpenPartition:
     def open_replica(self, committed_lsn: int | None, synced_lsn: int = 0) -> OpenReplica:
         """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
 
-        None means that there are no other replicas. A log that is shorter than its checkpoint or
-        `synced_lsn` says is then corrupt. With replicas, the caller has it restored from them.
+        `committed_lsn` is None if there are no other replicas, and the whole log is then applied.
+        In that case, a log that ends before `synced_lsn`, or before its checkpoint says, is
+        corrupt. With other replicas it opens, and the caller has the missing records copied from
+        them.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -133,6 +135,11 @@ class OpenPartition:
         return OpenReplica(log, state, epochs, checkpointed_lsn)
 
     def _open_log(self, store: KeyValue, known_lsn: int) -> Log:
+        """Open the log, and warn of a torn write or of lost records.
+
+        The log is known to have been durable up to `known_lsn`, and as far as the checkpoint says.
+        Bad bytes below that are corruption, and not a torn write to cut off.
+        """
         log_id = self.identity.log_id
         trusted = max(
             known_lsn, durable_lsn(store, log_id) if self.options.fsync != "periodic" else 0

@@ -1,4 +1,10 @@
-"""One partition: its log, its state, and the tasks that write and deliver its events."""
+"""One partition: its log, its state, and the tasks that write and deliver its events.
+
+`Partition` only assembles the parts and passes requests to them. A write becomes a proposal to the
+committer (`writing/`), and its result goes to an `outcome` callback. The dispatcher (`delivering/`)
+sends fired events to consumer groups. Lookups use the views (`views/`), and `events` reads the
+events themselves (`reading/`).
+"""
 
 from __future__ import annotations
 
@@ -196,7 +202,10 @@ class Partition:
         )
 
     def _use_state(self, state: PartitionState) -> None:
-        """Keep the state, and offer some of its views. A lookup of their stored rows needs `read`."""
+        """Keep the state, and expose some of its views as attributes.
+
+        A lookup that may reach a view's saved rows must go through `read`.
+        """
         self._state = state
         self.groups = state.groups
         self.times = state.times
@@ -207,7 +216,10 @@ class Partition:
         self.kept = state.kept
 
     def __del__(self) -> None:
-        """Free the parts, which refer to each other. Late requests may use them until now."""
+        """Break the reference cycles between the parts of a closed partition.
+
+        This cannot be done when the log closes, because late requests may still use the parts.
+        """
         if self.closed.is_set():
             self.deliveries.dispose()
 
@@ -234,7 +246,7 @@ class Partition:
 
     @property
     def now_ms(self) -> int:
-        """The node's time, unless that is behind the last record."""
+        """The node's time, or the time of the last record if that is later."""
         return max(self._clock.now_ms(), self._committer.stamper.last_ms)
 
     @property
@@ -370,10 +382,12 @@ class Partition:
         elsewhere: Sequence[Entry] = (),
         fired: FiredEvents | None = None,
     ) -> None:
-        """Store a batch, and call `outcome` once it is as durable as `acks` requires.
+        """Queue a batch for storing, and call `outcome` once it is as durable as `acks` requires.
 
-        With a `request_id`, which identifies the request, the events `reuse` the ids of earlier ones.
-        The same record then queues the cancels `elsewhere`, for other partitions.
+        Without a `request_id` this is a plain publish, in which a known message id is a duplicate.
+        With one, `reuse` says what happens to earlier events with the same ids, such as being
+        replaced, and the `request_id` lets a retry get the first result. `elsewhere` are cancels
+        for other partitions, which the same record queues in the outbox.
 
         Raises:
             InvalidArgument: the batch does not fit into a log record.
@@ -421,7 +435,7 @@ class Partition:
         request_id: bytes,
         headers: Mapping[str, object] | None,
     ) -> None:
-        """Store one event, in place of a pending one that has `headers`; see `publish`."""
+        """Publish one event, which may replace a pending one only if that has `headers`."""
         if (nbytes := len(batch.blob) + 128 + 3 * RESULT_BYTES) > self._max_batch_bytes:
             raise self._too_large(nbytes)
         wanted = self._acks if acks is None else Acks(acks)
@@ -444,6 +458,7 @@ class Partition:
         self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
+        """Count a publish's duplicates or its error, and pass the result on."""
         self.counters.record_outcome(placement)
         outcome(placement)
 
@@ -506,7 +521,10 @@ class Partition:
             self._begin_roster(name)
 
     def _begin_roster(self, name: str) -> None:
-        """Give a new or reset group an empty roster. Without any, its leases count as unknown."""
+        """Log an empty roster for a new or reset group, which says that nobody holds a lease.
+
+        With no roster at all, the next leader would have to assume that any event may be leased.
+        """
         if self.deliveries.grace_rules.is_enabled():
             self._committer.submit(proposals.roster(None, RosterChange(name), ignore))
 
@@ -541,7 +559,8 @@ class Partition:
         """Recreate a group that a member joined while its deletion was being replicated."""
 
         def begun(error: ChronosError | None) -> None:
-            # A repeated deletion recreates the group again, which must not repeat deliveries.
+            # If the deletion was repeated, this runs twice. Restart delivery only once, because
+            # each restart sends the leased events again.
             if error is None and self.deliveries.is_stale(name):
                 self.deliveries.renew_group(name)
 
@@ -586,7 +605,7 @@ class Partition:
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
 
     async def earlier_offset(self, offset: int) -> int | None:
-        """Return the last event that had fired under an event's id before it; see `links`."""
+        """Return the offset of the last event that had fired under this event's id; see `links`."""
         return await self.read(links.earlier, self._state, offset)
 
     def is_id_reserved(self, offset: int) -> bool:
@@ -594,7 +613,10 @@ class Partition:
         return self._state.dedup.is_reserved(offset)
 
     async def may_have_replaced(self, ids: Sequence[bytes]) -> bool:
-        """Tell whether one of the ids may have belonged to an earlier event, too."""
+        """Tell whether an event with one of these ids may have replaced an earlier event.
+
+        False is certain, but True may be wrong.
+        """
         if not ids or not self._state.results.is_used:  # Every replacement leaves a stored result.
             return False
         return await self.read(self._state.dedup.find, ids) is not None
@@ -615,7 +637,10 @@ class Partition:
         return self._state.results.get_many(result_ids)
 
     def find(self, message_id: bytes) -> Found | None:
-        """Look up the event with this id, inside the dedup window. An erased one is not found."""
+        """Look up the event with this id, inside the dedup window. An erased one is not found.
+
+        This may read the store, so call it through `read`.
+        """
         known = self._state.dedup.find([message_id])
         if known is None or known[0] is None or not self._state.may_show(known[0]):
             return None
@@ -631,7 +656,9 @@ class Partition:
         outcome: ChangeOutcome,
         key: bytes | None = None,
     ) -> None:
-        """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None, if `key` may name it.
+        """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None.
+
+        With `key`, an event that has a different key is not found.
 
         Raises:
             Overloaded: the node is stopping.
@@ -644,7 +671,8 @@ class Partition:
 
         def written(error: ChronosError | None) -> None:
             if error is None and self._state.groups.get(name) is saved:
-                self.counters.retried -= len(rows)  # The record has just counted as failures.
+                # The RETRY record was counted as new failures, but these are the same retries.
+                self.counters.retried -= len(rows)
                 if (queue := self.deliveries.queue(name)) is not None:
                     queue.reschedule(rows)
                     self.deliveries.wake()
@@ -653,6 +681,7 @@ class Partition:
         self._committer.submit(proposals.retry(name, saved, rows, written))
 
     async def _commit_until_stopped(self, scope: trio.CancelScope) -> None:
+        """Run the committer and the indexer. Afterwards close the log, and end `serve`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._indexer.run)
             await self._committer.run()

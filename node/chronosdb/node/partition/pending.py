@@ -30,7 +30,8 @@ from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP: Final = 4096
 _STEP_MAX: Final = 4 * _STEP
-#: A read is repeated if a newer checkpoint overtook it, which could hide events published meanwhile.
+#: How often a read of timers is tried. It is repeated if a newer checkpoint ended during it,
+#: because that could hide events that were published meanwhile.
 _ATTEMPTS: Final = 3
 
 
@@ -106,7 +107,10 @@ async def cancel(
     dry_run: bool,
     cancel_id: str | None,
 ) -> Cancelled:
-    """Cancel one `page` of events."""
+    """Cancel the events that `page` would return. With `dry_run`, only count them.
+
+    A `cancel_id` is logged with the cancels, so that they can be undone; see `cancel_results`.
+    """
     stores_results = partition.feature_level >= FeatureLevel.V4
     has_id = stores_results and cancel_id is not None
     is_repeat = stores_results and after is None and await _repeats_key(partition, wanted)
@@ -125,7 +129,10 @@ async def cancel(
 
 
 async def _repeats_key(partition: Partition, wanted: Range) -> bool:
-    """Tell whether a range is all of a key's events, and some of those may be cancelled."""
+    """Tell whether a filter covers all of a key's events, and some may be cancelled already.
+
+    The cancel must then be recorded for those too, so that undoing the earlier one skips them.
+    """
     is_whole = wanted.start_ms <= MIN_TIME_MS and wanted.end_ms > MAX_TIME_MS
     if wanted.key is None or not is_whole or not len(partition.timers.cancelled):
         return False
@@ -143,7 +150,8 @@ class _Scan:
         self._next_ms: int | None = start_ms
         self._end_ms = end_ms
         self._step = step
-        #: The first batch is small. Later ones take a share of a dense time slice, which each reads whole.
+        #: A dense time slice is read whole for each batch taken from it. The first batch is small
+        #: all the same, but later ones take at least 1/`PARTS_MAX` of the slice.
         self._parts_max = inf
 
     async def next(self) -> Due | None:
@@ -211,7 +219,7 @@ def _pending(timers: Timers, due: Due) -> Due:
 
 
 def _current(timers: Timers, published: Due) -> Due:
-    """Return those of the events that are pending, with their present due times."""
+    """Return the events that are still pending, with their present due times."""
     due_ms, offsets = _pending(timers, published)
     if timers.moved:
         moved = map(timers.moved.get, offsets.tolist(), due_ms.tolist())

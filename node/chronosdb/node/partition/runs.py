@@ -36,8 +36,8 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     runs = list(zip(flat[0::2], flat[1::2], strict=True))
     if any(not 0 <= start < stop for start, stop in runs):
         raise ProtocolError("a range of delivery positions must not be empty or negative")
-    # Without repeats, which would multiply the work. Given the set itself, `list` would reserve
-    # room for every integer in it.
+    # Merge unsorted ranges, because repeated ones would multiply the work. `iter` is needed because
+    # `list` would otherwise reserve room for every integer in the set.
     return runs if flat == sorted(flat) else list(iter(RunSet(runs)))
 
 
