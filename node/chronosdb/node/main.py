@@ -31,7 +31,7 @@ from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import driver, gc_tuning, open_files
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
-from chronosdb.node.workers.process import WorkerFailed
+from chronosdb.node.workers.process import EXIT_REMOVED, WorkerFailed
 from chronosdb.node.workers.supervisor import Ready, Supervisor
 from chronosdb.raft import RaftError
 from chronosdb.wal import OsDisk, WalError
@@ -105,9 +105,15 @@ def run_service(
                 driver.run(lambda: _run(make, announcement, early))
         except Exception as error:  # noqa: BLE001 - Python's own report would block on a full pipe
             log.write("\n".join(_last_words(error, worker)))
-            leaves = leaf_exceptions(error)
-            sys.exit(2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1)
+            sys.exit(_exit_code(error, worker))
     gc_tuning.freeze_heap()  # The collections at exit would take seconds with many partitions.
+
+
+def _exit_code(error: Exception, worker: str) -> int:
+    leaves = list(leaf_exceptions(error))
+    if worker and any(isinstance(leaf, RemovedFromCluster) for leaf in leaves):
+        return EXIT_REMOVED
+    return 2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1
 
 
 def _last_words(error: Exception, worker: str) -> Iterator[str]:

@@ -13,6 +13,7 @@ import select
 import signal
 import sys
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 import trio
@@ -22,6 +23,7 @@ from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
 from chronosdb.node.runtime import gc_tuning
 from chronosdb.node.runtime.threads import start_daemon
+from chronosdb.node.workers.process import SECRET_VARIABLE
 from chronosdb.node.workers.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
 
 
@@ -70,7 +72,9 @@ def _exit_at_end(pipe: int) -> None:
 
 
 def _run(config: Config) -> None:
-    run_service(config, lambda: Node(config), _Announcement(), worker=config.node_id)
+    secret = os.environ[SECRET_VARIABLE].encode()
+    node = partial(Node, config, supervisor_secret=secret)
+    run_service(config, node, _Announcement(), worker=config.node_id)
 
 
 if __name__ == "__main__":

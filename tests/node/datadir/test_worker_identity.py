@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from chronosdb.node.configuration.config import Address, Config, ConfigError
@@ -13,8 +15,7 @@ from chronosdb.node.datadir.worker_identity import (
     has_workers_identity,
     is_worker,
     load_or_create_workers,
-    retired,
-    write_worker_count,
+    write_workers_identity,
 )
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DataDir
@@ -37,7 +38,7 @@ def refusal(config: Config) -> str:
 def test_the_identity_is_created_once_and_tracks_the_worker_count(config: Config) -> None:
     assert not has_workers_identity(ENV.disk, config.data_dir)
     identity = load_or_create_workers(ENV, config)
-    write_worker_count(ENV.disk, config.data_dir, identity, 5)
+    write_workers_identity(ENV.disk, config.data_dir, msgspec.structs.replace(identity, workers=5))
     again = load_or_create_workers(ENV, replace(config, workers=5))
     assert again.cluster_id == identity.cluster_id
     assert again.workers == 5
@@ -64,31 +65,62 @@ def test_the_secret_has_32_bytes_and_is_private(config: Config) -> None:
     assert secret.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_directory_of_one_process_is_not_for_workers(config: Config) -> None:
-    load_or_create(ENV, DataDir(config.data_dir), "", "")
-    assert "was set up for one process" in refusal(config)
+def test_new_standalone_workers_keep_the_format_of_older_versions(config: Config) -> None:
+    load_or_create_workers(ENV, config)
+    stored = json.loads(Path(config.data_dir, "workers").read_text())
+    assert stored["format"] == 1
+    assert list(stored) == ["format", "cluster_id", "workers", "peers"]
+
+
+def test_a_standalone_node_becomes_worker_1_where_it_is(config: Config) -> None:
+    node = load_or_create(ENV, DataDir(config.data_dir), "", "")
+    identity = load_or_create_workers(ENV, config)
+    assert identity.first_name == node.node_id
+    assert identity.cluster_id == node.cluster_id
+    assert identity.directory_of(config.data_dir, 1) == config.data_dir
+    assert is_worker(ENV.disk, config.data_dir)
+
+
+def founding(config: Config, *names: str) -> Config:
+    founders = tuple((name, Address("127.0.0.1", 9001 + 10 * n)) for n, name in enumerate(names))
+    return replace(config, node_id=names[0], initial_cluster=founders)
+
+
+def test_a_cluster_node_can_be_rolled_back_until_it_has_a_second_worker(config: Config) -> None:
+    assert load_or_create_workers(ENV, founding(config, "n1", "n2")).machine == "n1"
     assert not has_workers_identity(ENV.disk, config.data_dir)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_a_worker_with_partitions_cannot_be_left_out(config: Config, workers: int) -> None:
+def test_a_cluster_node_stays_one_without_initial_cluster(config: Config) -> None:
+    load_or_create_workers(ENV, founding(config, "n1", "n2"))
+    assert load_or_create_workers(ENV, config).machine == "n1"
+
+
+def test_standalone_workers_found_a_cluster_only_by_themselves(config: Config) -> None:
+    before = load_or_create_workers(ENV, config)
+    assert "an initial_cluster of only this machine" in refusal(founding(config, "n1", "n2"))
+    assert "cannot be renamed" in refusal(replace(founding(config, "n1"), cluster_name="other"))
+    assert "is the name of a worker" in refusal(founding(config, "worker-2"))
+    assert load_or_create_workers(ENV, config) == before
+
+
+def test_a_machine_keeps_its_name(config: Config) -> None:
     load_or_create_workers(ENV, config)
-    Path(config.data_dir, "worker-3", "partitions", "orders-1-0").mkdir(parents=True)
-    assert "start 3 workers (workers = 3)" in refusal(replace(config, workers=workers))
+    load_or_create_workers(ENV, founding(config, "n1"))
+    assert "belongs to machine 'n1'" in refusal(founding(config, "n2"))
 
 
-def test_a_worker_that_was_drained_may_be_left_out(config: Config) -> None:
-    load_or_create_workers(ENV, config)
-    Path(config.data_dir, "worker-3", "partitions").mkdir(parents=True)
-    fewer = replace(config, workers=2)
-    load_or_create_workers(ENV, fewer)
-    assert retired(ENV.disk, fewer) == [3]
-
-
-def test_the_peer_address_cannot_change(config: Config) -> None:
-    load_or_create_workers(ENV, config)
-    elsewhere = replace(config, peer_listen=Address("127.0.0.1", 9501))
-    assert "set peer_listen to 127.0.0.1:9001" in refusal(elsewhere)
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"replication": 3}, "replication cannot be set"),
+        ({"voters": 3}, "voters cannot be set"),
+        ({"peer_listen": Address("10.0.0.1", 9001)}, "over loopback"),
+    ],
+)
+def test_standalone_workers_refuse_the_settings_of_a_cluster(config, settings, words) -> None:
+    assert words in refusal(replace(config, **settings))
+    assert not has_workers_identity(ENV.disk, config.data_dir)
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff", b'{"format": 1}', b'{"workers": "two"}'])
@@ -102,5 +134,5 @@ def test_an_unreadable_identity_file_is_named_in_the_error(config: Config, conte
 def test_a_newer_format_is_rejected(config: Config) -> None:
     load_or_create_workers(ENV, config)
     path = Path(config.data_dir, "workers")
-    path.write_bytes(path.read_bytes().replace(b'"format":1', b'"format":2'))
-    assert "has format 2" in refusal(config)
+    path.write_bytes(path.read_bytes().replace(b'"format":1', b'"format":3'))
+    assert "has format 3" in refusal(config)

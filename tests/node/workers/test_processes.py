@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bench.host import free_ports
 from chronosdb.client import Client, Conflict, Event, connect
-from tests.process.harness import NodeDied, NodeProcess, free_port, http_get, now_ms
+from tests.process.harness import NodeProcess, free_port, http_get, now_ms
 
 TOPIC = "orders"
 PARTITIONS = 8
@@ -173,16 +173,12 @@ async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers
 
 @pytest.mark.soak
 async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers) -> None:
-    """After `kill -9`, a start with fewer workers is rejected, and one with more rebalances."""
+    """After `kill -9`, a start with more workers rebalances."""
     async with connect(two.address) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
         await db.publish_many(TOPIC, batch(0, 200, now_ms()))
     await two.kill()
     await two.gone()
-    two.ask_for(1)
-    with pytest.raises(NodeDied, match="start 2 workers") as refused:
-        await two.start()
-    assert refused.value.node_code == 2
     two.ask_for(3)
     await two.start()
     async with connect(two.address) as db:

@@ -178,7 +178,7 @@ class ClusterMode:
             env.supported_level,
         )
         named = peer_addresses(config.join, bootstrap_record.node_id)
-        of_workers = is_worker(env.disk, config.data_dir)
+        of_workers = not config.machine and is_worker(env.disk, config.data_dir)
         peers = Peers(me, tls.network(workers=of_workers), env.random, named)
         calls = RpcEndpoint(peers, env.random)
         listeners = tls.wrap(listeners, TLS_REQUIRED)

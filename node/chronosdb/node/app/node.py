@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from importlib.metadata import version
 from typing import Final
 
@@ -35,7 +35,7 @@ from chronosdb.node.broker.partition_context import partition_context
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.admin_token import read_admin_token
-from chronosdb.node.datadir.bootstrap import bootstrap, check_may_found, read_secret
+from chronosdb.node.datadir.bootstrap import bootstrap, check_may_found
 from chronosdb.node.datadir.clock_file import ClockFile
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
@@ -123,7 +123,9 @@ class StartedNode:
 class Node:
     """One ChronosDB node."""
 
-    def __init__(self, config: Config, env: Environment | None = None) -> None:
+    def __init__(
+        self, config: Config, env: Environment | None = None, *, supervisor_secret: bytes = b""
+    ) -> None:
         self._config = config
         env = env or Environment(threads=WorkerThreads(async_fsync=config.async_fsync))
         self._env = env.watched()
@@ -136,10 +138,9 @@ class Node:
         self._input = Budget(config.input_budget_bytes, "input_budget")
         self._health = http.NodeEndpoints()
         site = LazyApplication(lambda: self.service if self._serving else None, self._env)
-        secret = cache(partial(read_secret, self._env, config))
         #: The ASGI application of the HTTP API and the dashboard.
         self.site = self._health.site = Guard(site, config, self._tls.covers)
-        self._http_app = with_forwarded_client(self._health, secret)
+        self._http_app = with_forwarded_client(self._health, supervisor_secret)
         self._http_address: str | None = None
         self._admin_token: str | None = None
         #: None until startup has determined whether the node is standalone.

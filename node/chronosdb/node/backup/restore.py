@@ -26,6 +26,7 @@ from chronosdb.node.datadir.bootstrap import bootstrap, restored_cluster_id
 from chronosdb.node.datadir.identity import Identity, pin_level
 from chronosdb.node.datadir.markers import RESTORING
 from chronosdb.node.datadir.worker_config import config_of
+from chronosdb.node.datadir.worker_directories import remove_entries
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, SortedMap, TopicInfo
@@ -34,7 +35,7 @@ from chronosdb.raft.machine.sites import sites_of
 from chronosdb.raft.offline import install_view
 from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
 from chronosdb.wal.importing import import_log
-from chronosdb.wal.layout import TEMPORARY_SUFFIX, join
+from chronosdb.wal.layout import TEMPORARY_SUFFIX
 from chronosdb.wal.segment import SegmentHeader
 from chronosdb.wire.messages import REDRIVE_GROUP
 
@@ -127,12 +128,12 @@ def _paused(view: ClusterView, manifest: Manifest) -> ClusterView:
 def _node_config(env: Environment, config: Config, manifest: Manifest, *, paused: bool) -> Config:
     """Return the configuration to use for writing the restored data.
 
-    If the node has several worker processes, all data is restored into the first worker.
+    If the node has several worker processes, all data is restored into the first worker. The
+    supervisor then finds the other workers new, and moves partitions to them.
     """
-    if config.workers > 1:
-        # The supervisor finds the other workers new, and moves partitions to them.
-        first = worker_identity.load_or_create_workers(env, replace(config, workers=1))
-        return config_of(config, FIRST_WORKER, cluster_id=first.cluster_id)
+    if config.workers > 1 and worker_identity.needs_own_directory(env.disk, config):
+        identity = worker_identity.load_or_create_workers(env, replace(config, workers=1))
+        return config_of(config, identity, FIRST_WORKER, identity.first_name)
     if not config.in_cluster:
         return config
     # Members that were restored differently, or not at all, must not accept each other.
@@ -246,13 +247,13 @@ def _empty_directory(disk: Disk, path: str) -> Iterator[None]:
     _leftovers(disk, path)  # Before the lock as well, because locking writes a file.
     lock = disk.lock(DataDir(path).lock)
     try:
-        _remove(disk, path, _leftovers(disk, path))
+        remove_entries(disk, path, _leftovers(disk, path))
         RESTORING.set(disk, path)
         try:
             yield
         except BaseException:
             with suppress(OSError, BackupError):  # The marker stays then.
-                _remove(disk, path, _leftovers(disk, path))
+                remove_entries(disk, path, _leftovers(disk, path))
                 RESTORING.clear(disk, path)
             raise
         RESTORING.clear(disk, path)
@@ -272,14 +273,3 @@ def _leftovers(disk: Disk, path: str) -> list[str]:
                 " move it away, or use a new --data-dir"
             )
     return found
-
-
-def _remove(disk: Disk, directory: str, names: Sequence[str]) -> None:
-    for name in names:
-        path = join(directory, name)
-        try:
-            disk.unlink(path)
-        except OSError:  # A directory; the errno for that differs between systems.
-            _remove(disk, path, disk.listdir(path))
-            disk.rmdir(path)
-    disk.fsync_dir(directory)

@@ -29,6 +29,7 @@ from chronosdb.node.configuration.setting_kinds import (
     Address,
     Nodes,
     choice,
+    cpu_count_or_integer,
 )
 from chronosdb.node.configuration.setting_sources import (
     PREFIX,
@@ -41,6 +42,7 @@ from chronosdb.node.configuration.setting_sources import (
 from chronosdb.node.configuration.settings import ConfigError, Layer, resolve, setting, settings_of
 from chronosdb.node.configuration.worker_addresses import (
     FIRST_WORKER,
+    WORKERS_MAX,
     client_port,
     kafka_address,
     peer_address,
@@ -58,17 +60,6 @@ ReadFile = Callable[[str], bytes]
 _VOTERS_MAX: Final = 7
 #: A node lease must span at least this many heartbeat intervals.
 _HEARTBEATS_PER_LEASE: Final = 2
-#: Settings that apply only to a cluster of several machines.
-_NOT_FOR_WORKERS: Final = (
-    "node_id",
-    "initial_cluster",
-    "join",
-    "cluster_secret_file",
-    "peer_advertise",
-    "machine",
-    "rack",
-    "voters",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,7 +194,9 @@ class Config:
         "not in backups.",
     )
     node_id: str = setting(
-        "", NAME_OR_NOTHING, "This node's name. Empty: generated at the first start and kept."
+        "",
+        NAME_OR_NOTHING,
+        "This node's name; with workers, the machine's. Empty: generated at the first start and kept.",
     )
     log_level: Literal["debug", "info", "warning", "error"] = setting(
         "info", choice("debug", "info", "warning", "error"), "Lowest severity to log."
@@ -467,11 +460,11 @@ class Config:
 
     workers: int = setting(
         "1",
-        INTEGER,
-        "Number of worker processes to spread partitions over, ideally one per core. For a single "
-        "machine only, not for a cluster node.",
+        cpu_count_or_integer(WORKERS_MAX),
+        "Number of processes to spread this machine's partitions over, standalone or in a cluster. "
+        "auto: one per CPU that the node may use. Memory and connection limits apply to each.",
         low="1",
-        high="64",
+        high=str(WORKERS_MAX),
     )
     workers_port: int = setting(
         "9100",
@@ -520,7 +513,10 @@ class Config:
         "identical on all nodes. Required unless peer_listen is a loopback address.",
     )
     peer_listen: Address = setting(
-        "127.0.0.1:9001", ADDRESS, "Address for connections from other nodes. Unused if standalone."
+        "127.0.0.1:9001",
+        ADDRESS,
+        "Address for connections from other nodes. Workers use consecutive ports, starting at this "
+        "one. Unused by a standalone node without workers.",
     )
     peer_advertise: Address | None = setting(
         "", ADDRESS_OR_NOTHING, "Address at which peers reach this node, if not peer_listen."
@@ -839,19 +835,15 @@ def _membership_problems(config: Config) -> Iterator[str]:
 
 
 def _worker_problems(config: Config) -> Iterator[str]:
-    unsupported = [key for key in _NOT_FOR_WORKERS if getattr(config, key)]
-    if config.replication > 1:
-        unsupported.append("replication")
-    if unsupported:
-        yield (
-            f"{', '.join(unsupported)} cannot be set with workers, which run on one machine without"
-            " replication; remove the setting, or run one node on each of several machines"
-        )
-    if not config.peer_listen.is_loopback or not config.peer_listen.port:
-        yield (
-            f"peer_listen {config.peer_listen}: workers connect to each other over loopback, on"
-            " consecutive ports; set it to the first of them, such as 127.0.0.1:9001"
-        )
+    if config.machine:
+        yield "machine cannot be set with workers, whose machine is named by node_id; remove it"
+    for key in ("peer_listen", "peer_advertise"):
+        address = getattr(config, key)
+        if address is not None and not 0 < address.port <= 65536 - config.workers:
+            yield (
+                f"{key} {address}: workers connect to each other on consecutive ports; set it to"
+                " the first of them, such as 127.0.0.1:9001"
+            )
     if config.listen.is_wildcard and config.advertise is None:
         yield (
             f"listen {config.listen} is not an address that clients can connect to, and workers"
@@ -864,7 +856,7 @@ def _worker_problems(config: Config) -> Iterator[str]:
         if owners.setdefault(port, name) != name:
             yield (
                 f"{owners[port]} and {name} would both listen on port {port}: change listen, http,"
-                " peer_listen or workers_port"
+                " kafka_listen, peer_listen or workers_port"
             )
 
 

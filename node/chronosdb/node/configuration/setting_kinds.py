@@ -10,6 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
+from chronosdb.node.runtime.cpus import usable_cpus
 from chronosdb.wire.limits import NAME_PATTERN
 from chronosdb.wire.text import quoted
 from chronosdb.wire.units import (
@@ -126,6 +127,20 @@ def _read_integer(text: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 18):
         raise ValueError(f"{quoted(text)} is not a whole number, such as 5")
     return int(text)
+
+
+def cpu_count_or_integer(most: int) -> Kind:
+    """Return a value type for a whole number, where "auto" is the usable CPUs, up to `most`."""
+
+    def read(text: str) -> int:
+        if text.strip().lower() == "auto":
+            return min(usable_cpus(), most)
+        try:
+            return _read_integer(text)
+        except ValueError as error:
+            raise ValueError(f'{error}, or "auto"') from None
+
+    return Kind("INTEGER|auto", read, toml=int)
 
 
 def _read_boolean(text: str) -> bool:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
 from chronosdb.node.configuration.setting_kinds import Address
 
-#: The worker that clients connect to first; it is also the only Raft voter.
+#: The worker that clients connect to first. On a standalone node it is the only Raft voter.
 FIRST_WORKER: Final = 1
+WORKERS_MAX: Final = 64
 _PREFIX: Final = "worker-"
+#: A cluster remembers no more nodes than this, including removed ones.
+_NAMES_MAX: Final = 1_000
 
 
 def worker_name(number: int) -> str:
-    """Return a worker's node name, as used in logs and metrics."""
+    """Return the name of a worker's directory, and its node name on a standalone node."""
     return f"{_PREFIX}{number}"
 
 
@@ -22,6 +26,16 @@ def worker_number(name: str) -> int | None:
     digits = name.removeprefix(_PREFIX)
     known = name.startswith(_PREFIX) and digits.isascii() and digits.isdigit()
     return int(digits) if known else None
+
+
+def member_names(machine: str, number: int) -> Iterator[str]:
+    """Yield the node names for a further worker of a cluster's machine, the preferred one first.
+
+    A removed node's name cannot be used again, so the successor of `n1.2` is `n1.2-2`.
+    """
+    yield f"{machine}.{number}"
+    for generation in range(2, _NAMES_MAX):
+        yield f"{machine}.{number}-{generation}"
 
 
 def peer_address(first: Address, number: int) -> Address:

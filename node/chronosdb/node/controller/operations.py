@@ -59,7 +59,7 @@ class Operations:
         if self._of_workers and worker_number(node) is None:
             raise Conflict(
                 f"cannot add node {node}: this cluster consists of the workers of one machine;"
-                " to grow it, start with more workers"
+                " to grow it, start with more workers, or set initial_cluster to begin a cluster"
             )
         try:
             address = read_dialled(peer_address)
@@ -105,8 +105,7 @@ class Operations:
         if self._of_workers and worker_number(node) is not None:
             raise Conflict(
                 f"cannot remove {node}: it is a worker, and a removed name can never be reused;"
-                " instead drain it, wait until it holds no replicas, then restart with fewer"
-                " workers"
+                " instead restart with fewer workers"
             )
         view = await self._metadata.read()
         info = view.nodes.get(node)

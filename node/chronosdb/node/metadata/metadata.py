@@ -100,7 +100,7 @@ class Cluster:
     #: Configured peer addresses. All peers in the bootstrap record may have been replaced while
     #: this node was down.
     named: Mapping[str, str] = field(default_factory=dict)
-    #: Whether the nodes are the workers of one supervisor, which cannot be replaced singly.
+    #: Whether the nodes are the workers of a standalone node, which cannot be replaced singly.
     of_workers: bool = False
     #: None for workers, which share one volume.
     founding: Founding | None = None

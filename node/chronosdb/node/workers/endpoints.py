@@ -30,6 +30,8 @@ class WorkerEndpoints(Endpoints):
         self._workers = workers
         self._network = network
         self._secret = secret
+        #: False while the supervisor may still add workers to `workers`.
+        self.is_started = True
 
     @override
     async def respond(self, path: str, credentials: Credentials) -> Response:
@@ -37,19 +39,21 @@ class WorkerEndpoints(Endpoints):
             case "/health":
                 return 200, TEXT, b"OK"
             case "/ready" | "/in-sync":
-                return await self._ready()
+                return await self._ready(path)
             case "/metrics":
                 return await self._metrics(credentials)
             case _:
                 return self.unknown
 
-    async def _ready(self) -> Response:
-        responses = await self._get_all("/ready")
+    async def _ready(self, path: str) -> Response:
+        responses = await self._get_all(path)
         not_ready = [
             f"{name}: {body.decode(errors='replace')}\n"
             for name, (status, body) in responses.items()
             if status != 200
         ]
+        if not (not_ready or self.is_started):
+            return 503, TEXT, b"STARTING"
         return (503, TEXT, "".join(not_ready).encode()) if not_ready else (200, TEXT, b"READY")
 
     async def _metrics(self, client: Credentials) -> Response:

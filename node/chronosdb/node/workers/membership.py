@@ -1,25 +1,180 @@
-"""Updates of the workers' cluster membership when their number changes."""
+"""The supervisor's requests to the cluster, when its workers or their addresses change."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, suppress
+from functools import partial
+from typing import Final, TypeAlias, TypeVar
 
-from chronosdb.client import Client
+import trio
+
+from chronosdb.client import ChronosError, Client, Conflict, NotFound
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.configuration.worker_addresses import peer_address, worker_name
+from chronosdb.node.configuration.worker_addresses import member_names, peer_address, worker_name
+from chronosdb.node.datadir.worker_identity import WorkersIdentity
+from chronosdb.raft import FeatureLevel, NodeState
+from chronosdb.wire import messages as m
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+#: Waits until worker 1 has served, and connects to it.
+Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
+
+_POLL_S: Final = 0.5
+#: A status request reaches every node, and these waits can last for days.
+_SLOW_POLL_S: Final = 2.0
+_LEAVING: Final = {NodeState.DRAINING.value, NodeState.LOST.value}
 
 
-async def admit(db: Client, config: Config, numbers: Sequence[int]) -> None:
-    """Add new workers to the cluster, and return drained ones to service."""
-    for number in numbers:
-        await db.cluster.add(worker_name(number), str(peer_address(config.peer_listen, number)))
-        await db.cluster.drain(worker_name(number), undo=True)
+class Membership:
+    """Adds, drains and removes workers. Each method repeats its requests until they succeed."""
+
+    def __init__(self, config: Config, identity: WorkersIdentity, connect: Connect) -> None:
+        self._config = config
+        self._identity = identity
+        self._connect = connect
+
+    async def wait_until_may_grow(self, on_wait: Callable[[], None]) -> None:
+        """Wait until the machine may add a worker. Call `on_wait` if it may not do so at once."""
+        logged = ""
+        while self._identity.machine and (reason := await self._ask("check", self._obstacle)):
+            if reason != logged:
+                logger.warning("further workers will start when %s", reason)
+            logged = reason
+            on_wait()
+            await trio.sleep(_SLOW_POLL_S)
+
+    async def admit(self, number: int) -> str:
+        """Add a worker that has no data, and return its name. A repeat returns the same name."""
+        return await self._ask(f"add worker {number}", partial(self._admit, number))
+
+    async def update_address(self, number: int, name: str) -> None:
+        """Tell the cluster a worker's present peer address."""
+        await self._ask(f"update the address of {name}", lambda db: self._add(db, number, name))
+
+    async def spread(self, returning: Iterable[str]) -> None:
+        """Return drained workers to service, and move partitions to the new workers.
+
+        A cluster's machine first waits until every node is up. A rebalance would otherwise move
+        the replicas off a machine that is only restarting.
+        """
+        for name in returning:
+            await self._ask(f"put {name} into service", partial(_undrain, name))
+        while self._identity.machine and not await self._ask("check", _is_complete):  # noqa: ASYNC110
+            await trio.sleep(_SLOW_POLL_S)
+        moved = await self._ask("rebalance", lambda db: db.cluster.rebalance())
+        logger.info("reassigning %d partitions to the new workers", moved)
+
+    async def drain(self, name: str) -> None:
+        """Move all replicas off a worker, and wait until it has none."""
+        await self._until_done(f"drain {name}", lambda db: db.cluster.drain(name))
+
+    async def remove(self, name: str) -> None:
+        """Take a drained worker's vote, and remove it from the cluster."""
+        await self._until_done(f"remove {name}", lambda db: db.cluster.remove(name))
+
+    async def wait_until_removed(self, name: str, on_wait: Callable[[], None]) -> None:
+        """Wait until the metadata confirms that a worker is no member, so that its files may go."""
+        is_logged = False
+        while not await self._ask("check", partial(_is_removed, name)):
+            if not is_logged:
+                logger.error(
+                    "the cluster refuses worker %s; to replace it with an empty one, run"
+                    " `chronos cluster remove %s --force`",
+                    name,
+                    name,
+                )
+            is_logged = True
+            on_wait()
+            await trio.sleep(_SLOW_POLL_S)
+
+    async def _obstacle(self, db: Client) -> str:
+        """Return what must happen before this machine adds a worker, or "" if nothing must."""
+        nodes = (await db.cluster.status()).nodes
+        first = self._identity.first_name
+        if any(node.name == first and node.state in _LEAVING for node in nodes):
+            return "this machine is no longer drained"
+        if (await db.cluster.upgrade_status()).feature_level >= FeatureLevel.V5:
+            return ""
+        # There is no rolling upgrade to wait for, as on a standalone node.
+        if len(nodes) == 1 and self._config.finalize_upgrade_after_ms:
+            await db.cluster.finalize_upgrade()
+            return ""
+        return "the upgrade is finalized: see `chronos cluster upgrade status`"
+
+    async def _admit(self, number: int, db: Client) -> str:
+        if not self._identity.machine:
+            await self._add(db, number, worker_name(number))
+            return worker_name(number)
+        nodes = {node.name: node for node in (await db.cluster.status()).nodes}
+        address = self._address(number)
+        holder = next((one.name for one in nodes.values() if one.peer_address == address), None)
+        if holder == worker_name(number):  # It was added while the machine was standalone.
+            return holder
+        for name in member_names(self._identity.machine, number):
+            is_foreign = name in nodes and nodes[name].machine != self._identity.machine
+            if holder == name or (holder is None and not is_foreign):
+                with suppress(Conflict):  # The name belongs to a worker that was removed.
+                    await self._add(db, number, name)
+                    return name
+        raise Conflict(
+            f"peer address {address} is used by node {holder}"
+            if holder
+            else "the cluster has no unused name for it"
+        )
+
+    async def _add(self, db: Client, number: int, name: str) -> None:
+        # Below feature level 5 a worker's machine cannot be recorded; it does that itself later.
+        is_recorded = (await db.cluster.upgrade_status()).feature_level >= FeatureLevel.V5
+        machine = self._identity.machine if is_recorded else ""
+        await db.cluster.add(name, self._address(number), rack=self._config.rack, machine=machine)
+
+    def _address(self, number: int) -> str:
+        return str(peer_address(self._config.peer_advertise or self._config.peer_listen, number))
+
+    async def _until_done(self, action: str, step: Callable[[Client], Awaitable[int]]) -> None:
+        async def repeat(db: Client) -> None:
+            with suppress(NotFound):  # It was removed, or never added.
+                while await step(db):  # noqa: ASYNC110 - the cluster has no event to wait for
+                    await trio.sleep(_POLL_S)
+
+        await self._ask(action, repeat)
+
+    async def _ask(self, action: str, requests: Callable[[Client], Awaitable[T]]) -> T:
+        logged = ""
+        while True:
+            try:
+                async with self._connect() as db:
+                    return await requests(db)
+            except ChronosError as error:
+                if error.message != logged:
+                    logger.warning("the supervisor cannot %s, and will retry: %s", action, error)
+                logged = error.message
+            await trio.sleep(_POLL_S)
 
 
-async def retire(db: Client, numbers: Sequence[int]) -> None:
-    """Drain the given workers, so that the cluster assigns them no partitions.
+async def _undrain(name: str, db: Client) -> None:
+    with suppress(NotFound):
+        await db.cluster.drain(name, undo=True)
 
-    They are the surplus workers after the configured worker count was lowered.
-    """
-    for number in numbers:
-        await db.cluster.drain(worker_name(number))
+
+def _is_up(node: m.NodeState) -> bool:
+    return node.state == NodeState.ALIVE.value or node.state in _LEAVING
+
+
+async def _is_complete(db: Client) -> bool:
+    return all(map(_is_up, (await db.cluster.status()).nodes))
+
+
+async def _is_removed(name: str, db: Client) -> bool:
+    if any(node.name == name for node in (await db.cluster.status()).nodes):
+        return False
+    try:
+        # Unlike the status, which may be stale, this request reads the latest metadata.
+        await db.cluster.drain(name, undo=True)
+    except NotFound:
+        return True
+    return False

@@ -31,6 +31,10 @@ _GRACE_S: Final = 5.0
 #: A serving worker is killed after this many heartbeats in a row are missing.
 _MISSED_MAX: Final = 30
 _EXIT_BAD_CONFIG: Final = 2
+#: The exit code of a worker that its cluster refuses for good.
+EXIT_REMOVED: Final = 3
+#: The environment variable with the secret that signs the HTTP requests between the processes.
+SECRET_VARIABLE: Final = "CHRONOSDB_SUPERVISOR_SECRET"  # noqa: S105 - the name of the variable
 #: The shell's exit code for a command that cannot be executed.
 _NOT_STARTED: Final = 126
 
@@ -39,16 +43,25 @@ class WorkerFailed(Exception):
     """A worker failed to start or to stop cleanly; its log gives the reason."""
 
 
+class WorkerRemoved(WorkerFailed):
+    """The cluster refuses a worker for good, so a restart would not help."""
+
+
 class WorkerProcess:
     """Keeps one worker process running."""
 
     def __init__(
-        self, name: str, command: Callable[[str | None], Sequence[str]], stop_timeout_s: float
+        self,
+        name: str,
+        command: Callable[[str | None], Sequence[str]],
+        stop_timeout_s: float,
+        secret: bytes = b"",
     ) -> None:
         self.name = name
         #: Returns the worker's flags, given its previous listen address, if any.
         self._command = command
         self._stop_timeout_s = stop_timeout_s + _GRACE_S
+        self._secret = secret
         #: None while the worker is not serving.
         self.serving: ReadyMessage | None = None
         self.restarts = 0
@@ -60,13 +73,14 @@ class WorkerProcess:
 
         Raises:
             WorkerFailed: the worker exited before it ever served, or failed while stopping.
+            WorkerRemoved: the worker was removed from its cluster, or has lost its directory.
             ConfigError: the worker rejected its configuration at the first start.
         """
         backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
         code = await self._run_once(task_status)
-        if self.address is None:
-            raise _failure(self.name, code)
         while True:
+            if self.address is None or code == EXIT_REMOVED:
+                raise _failure(self.name, code)
             pause_s = backoff.next_s()
             logger.error(
                 "process %s ended (%s); restarting it in %g s",
@@ -95,7 +109,7 @@ class WorkerProcess:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,
-            env=_environment(os.environ),
+            env=_environment(os.environ) | {SECRET_VARIABLE: self._secret.decode()},
         )
         logger.debug("started worker process %s with pid %d", self.name, process.pid)
         try:
@@ -148,7 +162,7 @@ class WorkerProcess:
         for pipe in (process.stdin, process.stdout):
             assert pipe is not None
             await pipe.aclose()
-        if was_running and code > 0:
+        if was_running and code > 0 and code != EXIT_REMOVED:
             raise WorkerFailed(
                 f"{self.name} failed while stopping: see its log output for the reason"
             )
@@ -170,6 +184,8 @@ async def _read_ready_message(process: trio.Process) -> ReadyMessage | None:
 
 
 def _failure(name: str, code: int) -> Exception:
+    if code == EXIT_REMOVED:
+        return WorkerRemoved(f"the cluster refuses {name}: see its log output for the reason")
     text = f"{name} did not start: see its log output for the reason"
     return ConfigError([text]) if code == _EXIT_BAD_CONFIG else WorkerFailed(text)
 

@@ -5,7 +5,7 @@ Bodies are streamed. The worker authenticates the client and applies all limits.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
@@ -91,17 +91,17 @@ class WorkerProxy:
 
     def __init__(self, workers: Sequence[WorkerProcess], network: Network, secret: bytes) -> None:
         self._workers = workers
-        self._turns = deque(workers)
+        self._turn = 0
         self._network = network
         self._secret = secret
-        self._idle: dict[str, list[_Link]] = {worker.name: [] for worker in workers}
+        self._idle: dict[str, list[_Link]] = defaultdict(list)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Relay one request, whose Host and Origin have been checked."""
-        is_pinned = scope["path"] == _TIMELINE
-        if not is_pinned:
-            self._turns.rotate()
-        for worker in list(self._workers if is_pinned else self._turns):
+        start = 0
+        if scope["path"] != _TIMELINE:
+            self._turn = start = (self._turn + 1) % len(self._workers)
+        for worker in [*self._workers[start:], *self._workers[:start]]:
             if (link := await self._connect(worker)) is not None:
                 break
         else:

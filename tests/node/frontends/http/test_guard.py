@@ -59,7 +59,7 @@ async def test_only_intended_requests_pass(settings, headers, status):
 )
 async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name):
     value = forwarded.describe_client(Credentials(certificate_name="app"), signed)
-    app = forwarded.with_forwarded_client(show_certificate, lambda: known)
+    app = forwarded.with_forwarded_client(show_certificate, known)
     assert (await get(app, {forwarded.HEADER: value})).json() == name
 
 

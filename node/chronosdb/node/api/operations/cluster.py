@@ -13,6 +13,7 @@ from chronosdb.node.api.access import (
     Resource,
 )
 from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.machines import Machines
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import (
     on_cluster,
@@ -99,22 +100,22 @@ class ClusterOperations(BaseSession):
         self, node: str, peer_address: str, rack: str = "", machine: str = ""
     ) -> None:
         """Admit a node to the cluster, or update its peer address, rack and machine."""
-        await self._operations.add_node(node, peer_address, rack, machine)
+        await self._machines.add(node, peer_address, rack, machine)
 
     @operation(Action.OPERATE, on_cluster, m.DrainNode)
     async def drain_node(self, node: str, *, undo: bool = False) -> m.Moves:
-        """Start or stop moving replicas off a node. Return the number of reassignments left."""
+        """Start or stop draining a machine or node. Return the number of reassignments left."""
         if undo:
-            await self._operations.undrain_node(node)
+            await self._machines.undrain(node)
             return m.Moves(NO_REQUEST, 0)
         warning = self._operations.departure_warning(node, is_removal=False)
-        return m.Moves(NO_REQUEST, await self._operations.drain_node(node), warning)
+        return m.Moves(NO_REQUEST, await self._machines.drain(node), warning)
 
     @operation(Action.OPERATE, on_cluster, m.RemoveNode)
     async def remove_node(self, node: str, *, force: bool = False) -> m.Moves:
-        """Remove a node from the cluster. Return the number of reassignments left."""
+        """Remove a machine or node. Return the number of reassignments left."""
         warning = self._operations.departure_warning(node, is_removal=True)
-        return m.Moves(NO_REQUEST, await self._operations.remove_node(node, force=force), warning)
+        return m.Moves(NO_REQUEST, await self._machines.remove(node, force=force), warning)
 
     @operation(Action.OPERATE, on_cluster, m.TransferLeader)
     async def transfer_leader(
@@ -176,6 +177,10 @@ class ClusterOperations(BaseSession):
         """Return a page of committed log records, beginning at `start`."""
         request = m.ReadLog(NO_REQUEST, log, start, max_bytes, skip)
         return await self._backend.exporter.read_log(request)
+
+    @property
+    def _machines(self) -> Machines:
+        return Machines(self._backend.metadata, self._operations)
 
     @property
     def _operations(self) -> Operations:

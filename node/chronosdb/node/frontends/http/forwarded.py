@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hmac
 import json
-from collections.abc import Callable
 from typing import Final
 
 from chronosdb.node.api.access import Credentials
@@ -22,13 +21,13 @@ def describe_client(client: Credentials, secret: bytes) -> bytes:
     return _signature(secret, claim) + b" " + claim
 
 
-def with_forwarded_client(app: App, secret: Callable[[], bytes]) -> App:
+def with_forwarded_client(app: App, secret: bytes) -> App:
     """Make `app` see the client that a correctly signed header describes."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         value = header(scope, HEADER) if scope["type"] == "http" else ""
         signature, _, claim = value.encode().partition(b" ")
-        if claim and secret() and hmac.compare_digest(signature, _signature(secret(), claim)):
+        if claim and secret and hmac.compare_digest(signature, _signature(secret, claim)):
             address, name = json.loads(claim)
             scope = {**scope, "client": (address, 0), "state": {"certificate_name": name}}
         await app(scope, receive, send)
