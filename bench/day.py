@@ -224,14 +224,14 @@ class _ChronosQueue:
 
 @contextmanager
 def serving(
-    topics: int, partitions: int, options: Sequence[str], lab: Lab, nodes: int
+    topics: int, partitions: int, options: Sequence[str], lab: Lab, nodes: int, *, workers: int = 1
 ) -> Iterator[tuple[Queue, Callable[[], list[float]]]]:
     """Start ChronosDB; see `Serving`."""
     with ExitStack() as stack:
         if nodes == 1:
             started = [stack.enter_context(lab.node(*options))]
         else:
-            started = stack.enter_context(lab.cluster(nodes, *options))
+            started = stack.enter_context(lab.cluster(nodes, *options, workers=workers))
         queue = _ChronosQueue(addresses(started), [f"t{number}" for number in range(topics)])
         lab.run(queue.create, partitions)
-        yield queue, lambda: [node.cpu_s() for node in started]
+        yield queue, lambda: [used_s for node in started for used_s in node.cpu_s_by_process()]

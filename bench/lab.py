@@ -79,10 +79,12 @@ class Lab:
             yield node
 
     @contextmanager
-    def cluster(self, size: int, *options: str) -> Iterator[list[NodeProcess]]:
-        """Start a new cluster of `size` nodes, and kill them on exit."""
+    def cluster(self, size: int, *options: str, workers: int = 1) -> Iterator[list[NodeProcess]]:
+        """Start a new cluster of `size` machines, and kill them on exit."""
         with self.home() as home, ExitStack() as stack, ThreadPoolExecutor(size) as starters:
-            ports = free_ports(size)
+            ports = [free_ports(workers)[0] for _ in range(size)]
+            if workers > 1:
+                options += ("--workers", str(workers), "--workers-port", "0")
             peers = [f"127.0.0.1:{port}" for port in ports]
             founders = [f"n{n}={peer}" for n, peer in enumerate(peers[:_FOUNDERS_MAX])]
 

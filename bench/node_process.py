@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from bench.errors import BenchError
-from bench.host import resident_bytes
+from bench.host import free_ports, resident_bytes
 
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 60.0
@@ -87,8 +87,12 @@ class NodeProcess:
 
     def kill(self) -> None:
         """Kill the node with SIGKILL if it is still running."""
+        workers = self.worker_pids() if self._process.poll() is None else []
         self._process.kill()
         self._process.wait()
+        # Workers end with their supervisor, but write to the directory until then.
+        while any(map(resident_bytes, workers)):
+            time.sleep(0.01)
         assert self._process.stdout is not None, "stdout is a pipe"
         self._process.stdout.close()
 
@@ -100,6 +104,15 @@ class NodeProcess:
     def cpu_s(self) -> float:
         """Return the CPU time used so far by all of the node's threads."""
         return cpu_s(self._process.pid)
+
+    def cpu_s_by_process(self) -> list[float]:
+        """Return the CPU time used so far by this process, and then by each of its workers."""
+        return [cpu_s(pid) for pid in (self.pid, *self.worker_pids())]
+
+    def worker_pids(self) -> list[int]:
+        """Return the process ids of the node's workers; there are none without `--workers`."""
+        children = Path(f"/proc/{self.pid}/task").glob("*/children")
+        return sorted(int(pid) for path in children for pid in path.read_text().split())
 
     def wait_until_idle(self) -> None:
         """Wait for the work that follows a start, such as filling the timing wheel."""
@@ -142,6 +155,14 @@ class NodeProcess:
     def _stderr_tail(self) -> str:
         lines = self.log_text().splitlines()
         return " / ".join(lines[-3:]) or "it wrote nothing to standard error"
+
+
+def worker_options(workers: int) -> list[str]:
+    """Return the options of a standalone node with this many workers, on free ports."""
+    if workers == 1:
+        return []
+    peers = f"127.0.0.1:{free_ports(workers)[0]}"
+    return ["--workers", str(workers), "--workers-port", "0", "--peer-listen", peers]
 
 
 def addresses(nodes: Sequence[NodeProcess]) -> str:

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from bench.case import Case, Figures, Piece
-from bench.host import free_ports
 from bench.lab import Lab
 from bench.load import BEYOND_CACHE, Load, pending
-from bench.node_process import NodeProcess, cpu_s
+from bench.node_process import NodeProcess, cpu_s, worker_options
 from bench.prepared import publish_prepared
 
 PARTITIONS: Final = 8
@@ -41,12 +38,11 @@ def _load(events: int, callers: int, batch: int) -> Load:
 
 def _measure(load: partial[Load], workers: int, lab: Lab) -> Figures:
     work = load()
-    with lab.home() as home, NodeProcess(home, _options(workers)) as node:
-        pids = _workers(node.pid) or [node.pid]
+    with lab.home() as home, NodeProcess(home, worker_options(workers)) as node:
+        pids = node.worker_pids() or [node.pid]
         before_s = [cpu_s(pid) for pid in pids]
         spent = lab.run(publish_prepared, node.address, work)
         busy_s = [cpu_s(pid) - before for pid, before in zip(pids, before_s, strict=True)]
-        node.stop()  # A kill would leave the workers running briefly.
     return {
         "events/s": work.count / spent.wall_s,
         "busiest µs/event": max(busy_s) / work.count * 1e6,
@@ -54,16 +50,3 @@ def _measure(load: partial[Load], workers: int, lab: Lab) -> Figures:
         "client CPU µs/event": spent.cpu_s / work.count * 1e6,
         "workers": workers,
     }
-
-
-def _options(workers: int) -> Sequence[str]:
-    if workers == 1:
-        return ()
-    peers = f"127.0.0.1:{free_ports(workers)[0]}"
-    return ("--workers", str(workers), "--workers-port", "0", "--peer-listen", peers)
-
-
-def _workers(supervisor: int) -> list[int]:
-    """Return the process ids of a supervisor's children."""
-    children = Path(f"/proc/{supervisor}/task").glob("*/children")
-    return sorted(int(pid) for path in children for pid in path.read_text().split())

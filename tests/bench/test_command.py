@@ -45,6 +45,8 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     [
         ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
         ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
+        ("machines --count 2 --rate 20 --seconds 1", "idle CPU % per process"),
+        ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
         ("failover --case also", "serving s"),
         ("catch-up --events 1000 --case local", "in sync s"),
         ("scale --count 8 --seconds 1", "transfer s"),
