@@ -30,6 +30,7 @@ from chronosdb.raft import (
     RegisterNode,
     RemoveNode,
     Request,
+    ResumeRestore,
     ResumeSchedule,
     RewindSchedules,
     SetMachine,
@@ -130,6 +131,7 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
         st.builds(RewindSchedules, _marks),
+        st.builds(ResumeRestore),
         st.builds(Noop),
     )
 

@@ -45,6 +45,7 @@ COMMANDS: tuple[c.Command, ...] = (
     c.PutAssignment("orders", "billing", 0, ("a", "b"), (1, -1)),
     c.RegisterIncarnation("n1", "127.0.0.1:9000", 2),
     c.AdmitNode("n2", "127.0.0.1:9002", "rack"),
+    c.ResumeRestore(),
     c.SetMachine("n2", "m1"),
     c.EnrollNode("n1", "127.0.0.1:9001", "birth"),
     c.SetNodeState("n1", 1, "draining"),

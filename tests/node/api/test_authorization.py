@@ -143,6 +143,7 @@ REQUESTS = [
     (m.Rebalance(0, False), "operate cluster"),
     (m.DescribeUpgrade(0), "describe cluster"),
     (m.FinalizeUpgrade(0), "operate cluster"),
+    (m.ResumeRestore(0), "operate cluster"),
     (m.CreateUser(0, "u", ["read:t"], bytes(32), None, "", 0, 0), "administer accounts"),
     (m.UpdateUser(0, "u", ["read:t"], None, 1, None), "administer accounts"),
     (m.RevokeGrants(0, "u", ["read:t"]), "administer accounts"),

@@ -11,6 +11,7 @@ from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup
 from chronosdb.node.configuration.config import Config
 from chronosdb.testing.machine import DATA_DIR, Machine
+from chronosdb.testing.memory_disk import MemoryDisk
 from tests.support.in_cluster import Cluster
 from tests.support.in_process import START_MS, broker
 
@@ -78,6 +79,15 @@ async def new_cluster(*names):
         yield nodes
         for node in nodes.nodes.values():
             await node.kill()
+
+
+async def restore(node, vault, **options):
+    """Restart a node on an empty disk, into which the newest backup was restored."""
+    await node.crash()
+    node.views.discard()
+    node.disk = MemoryDisk()
+    vault.restore(node, **options)
+    await node.start()
 
 
 async def publish(db, prefix, count=10, *, due_ms=FAR_MS, size=10, topic="t"):

@@ -10,7 +10,7 @@ from chronosdb.node.backup.recover import plan_recovery, recover
 from chronosdb.raft.offline import decode_view, encode_view
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
-from tests.node.backup.support import Vault, source
+from tests.node.backup.support import Vault, restore, source
 from tests.node.metadata.test_feature_level import install
 from tests.support.data_loss import accept_loss, corrupt_commit_journal
 from tests.support.http_api import Api
@@ -18,14 +18,6 @@ from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 
 GROUP = "/topics/t/groups/g"
-
-
-async def restore(node, vault, **options):
-    await node.crash()
-    node.views.discard()
-    node.disk = MemoryDisk()
-    vault.restore(node, **options)
-    await node.start()
 
 
 async def receipt_of_new_event(node):

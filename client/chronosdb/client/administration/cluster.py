@@ -140,5 +140,13 @@ class ClusterAdmin:
         """
         return (await self._cluster.call(m.FinalizeUpgrade(0))).status
 
+    async def resume_restore(self) -> int:
+        """End a restore that was made with `--paused`, and return the number of resumed groups.
+
+        Its groups and webhooks get events again, and retention runs again. Groups that were paused
+        for another reason stay paused. If no restore is paused, this does nothing.
+        """
+        return (await self._cluster.call(m.ResumeRestore(0))).groups
+
     async def _describe(self, topic: str | None) -> m.ClusterReply:
         return await self._cluster.call(m.DescribeCluster(0, topic))

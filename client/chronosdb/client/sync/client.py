@@ -106,6 +106,7 @@ class SyncClusterAdmin(SyncWrapper[ClusterAdmin]):
     set_replication = blocking(ClusterAdmin.set_replication)
     upgrade_status = blocking(ClusterAdmin.upgrade_status)
     finalize_upgrade = blocking(ClusterAdmin.finalize_upgrade)
+    resume_restore = blocking(ClusterAdmin.resume_restore)
 
 
 class SyncAuthAdmin(SyncWrapper[AuthAdmin]):

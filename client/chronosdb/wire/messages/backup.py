@@ -106,3 +106,15 @@ class ReadLog(Request[LogPage], frozen=True, array_like=True, tag=104):
     max_bytes: Count
     #: Bytes already received of a record that is larger than one page.
     skip: Count
+
+
+class RestoreResumed(Answer, frozen=True, array_like=True, tag=571):
+    """The response to `ResumeRestore`. `groups` counts the groups and webhooks that it resumed."""
+
+    groups: Count
+
+
+class ResumeRestore(Request[RestoreResumed], frozen=True, array_like=True, tag=570):
+    """Resume the groups, webhooks and retention that a paused restore holds."""
+
+    level = 5

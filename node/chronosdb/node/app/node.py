@@ -64,6 +64,7 @@ from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_
 from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
+from chronosdb.node.health.paused_restore import paused_restore_notices
 from chronosdb.node.health.silent_members import silent_member_notices
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
@@ -255,6 +256,7 @@ class Node:
         scrubber = self._scrubber(mode, overview)
         self._add_checks(overview, identity, broker, load)
         overview.add_check(partial(silent_member_notices, backend.consumers))
+        overview.add_check(partial(paused_restore_notices, mode.metadata))
         partition_tasks = self._partition_tasks(mode, backend, opener, server)
         async with trio.open_nursery() as nursery:
             for task in (self.service.run, *partition_tasks, backend.coordinator.run):

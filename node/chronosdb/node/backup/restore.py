@@ -29,7 +29,16 @@ from chronosdb.node.datadir.worker_config import config_of
 from chronosdb.node.datadir.worker_directories import remove_entries
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, SortedMap, TopicInfo
+from chronosdb.raft import (
+    RESTORE_PAUSED_SETTING,
+    RESTORE_REASON,
+    ClusterView,
+    FeatureLevel,
+    NodeInfo,
+    NodeState,
+    SortedMap,
+    TopicInfo,
+)
 from chronosdb.raft.machine.placement import place
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.raft.offline import install_view
@@ -70,8 +79,8 @@ def restore_backup(
 ) -> Restored:
     """Restore a backup, by default the newest, for the node that will start with `config`.
 
-    With `paused`, its groups and webhooks are sent nothing until they are resumed.
-    After an error the data directory is empty again. Does blocking I/O.
+    With `paused`, its groups and webhooks are sent nothing, and retention deletes nothing, until
+    the restore is resumed. After an error the data directory is empty again. Does blocking I/O.
 
     Raises:
         BackupError: the backup is damaged, or the data directory is not empty.
@@ -96,7 +105,7 @@ def restore_backup(
         data_dir = DataDir(config.data_dir)
         env.disk.mkdir(data_dir.raft)
         identity, _ = bootstrap(env, data_dir, config)
-        level = max(original.feature_level, FeatureLevel.V2 if paused else 0)
+        level = max(original.feature_level, FeatureLevel.V5 if paused else 0)
         pin_level(env, data_dir, identity, level)
         view = _placed(original, manifest, config, identity.node_id)
         if paused:
@@ -115,14 +124,15 @@ def restore_backup(
 
 
 def _paused(view: ClusterView, manifest: Manifest) -> ClusterView:
-    """Pause the groups. One that is paused already keeps its reason."""
-    reason = f"restored from backup {manifest.number}"
+    """Pause retention and the groups. A group that is paused already keeps its reason."""
+    reason = f"{RESTORE_REASON} {manifest.number}"
     paused = {
         key: replace(group, paused_ms=manifest.created_ms, pause_reason=reason)
         for key, group in view.groups.items()
         if not group.paused_ms and group.mode != "kafka" and group.group != REDRIVE_GROUP
     }
-    return replace(view, groups=SortedMap({**view.groups, **paused}.items()))
+    groups = SortedMap({**view.groups, **paused}.items())
+    return replace(view, groups=groups, settings={**view.settings, RESTORE_PAUSED_SETTING: 1})
 
 
 def _node_config(env: Environment, config: Config, manifest: Manifest, *, paused: bool) -> Config:

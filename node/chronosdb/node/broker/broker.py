@@ -190,6 +190,11 @@ class Broker:
             await self.run_shielded(partial(self._open_partitions, topic, index))
 
     @property
+    def is_restore_paused(self) -> bool:
+        """Whether the cluster was restored paused, and has not been resumed yet."""
+        return self._metadata.view.is_restore_paused
+
+    @property
     def feature_level(self) -> int:
         """The cluster's feature level, which says what formats every node can read."""
         return self._metadata.view.feature_level

@@ -48,6 +48,8 @@ class Retention:
                         with trio.move_on_after(_PASS_WAIT_S):
                             await ended.wait()
                 wait_ms = min(map(self._wait_ms, trimmers), default=_INTERVAL_MAX_MS)
+                if self._broker.is_restore_paused:
+                    wait_ms = _INTERVAL_MIN_MS  # Notice soon when the restore is resumed.
                 await self._env.clock.wait_for_chore(self._wake, wait_ms)
 
     def wake(self) -> None:
@@ -79,6 +81,9 @@ class Retention:
 
     def _is_due(self, trimmer: LogTrimmer) -> bool:
         if trimmer.passing.locked():
+            return False
+        # A paused restore keeps its old events for inspection, unless that would stop all writes.
+        if self._broker.is_restore_paused and trimmer.has_space():
             return False
         if trimmer.checked_ms is None or trimmer.has_grown:
             return True

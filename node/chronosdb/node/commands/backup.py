@@ -163,7 +163,8 @@ def _node_options() -> list[click.Option]:
 @click.option(
     "--paused",
     is_flag=True,
-    help="Pause all groups and webhooks, so that you can look before anything is delivered.",
+    help="Pause all groups, webhooks and retention, so that you can look before anything is"
+    " delivered or deleted.",
 )
 @pass_app
 def restore(
@@ -200,7 +201,22 @@ def restore(
         app.output.note(f"the same backup must also be restored on {', '.join(others)}")
     app.output.note("start chronos-node with the same settings; its first start rebuilds the views")
     if paused:
-        app.output.note("each group then waits for `chronos group resume TOPIC GROUP`")
+        app.output.note("groups and retention then wait for `chronos backup resume`")
+
+
+@backup.command()
+@pass_app
+def resume(app: App) -> None:
+    """Resume a node or cluster that was restored with --paused.
+
+    Its groups and webhooks get events again, and retention deletes the events that are too old.
+    Groups that were paused for another reason stay paused.
+    """
+    groups = app.run(lambda db: db.cluster.resume_restore())
+    if app.json:
+        app.output.json({"groups": groups})
+    else:
+        app.output.text([f"resumed {counted(groups, 'group')}; retention is on"])
 
 
 @click.command("recover", cls=Command)

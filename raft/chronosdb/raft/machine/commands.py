@@ -85,6 +85,11 @@ class PauseGroup:
 
 
 @dataclass(frozen=True, slots=True)
+class ResumeRestore:
+    """Resume the groups that a paused restore has paused, and let retention run again."""
+
+
+@dataclass(frozen=True, slots=True)
 class PutAssignment:
     """Assign a topic's partitions to the members of an ordered group.
 
@@ -398,6 +403,7 @@ Command: TypeAlias = (
     | AlterPartitions
     | PlanMoves
     | PutClusterSettings
+    | ResumeRestore
     | BumpEpochs
     | ScheduleCommand
     | SwapAccount

@@ -43,6 +43,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.PutOwnedSchedule: FeatureLevel.V1,
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
+    commands.ResumeRestore: FeatureLevel.V5,
     commands.RewindSchedules: FeatureLevel.V4,
     commands.SetMachine: FeatureLevel.V5,
     commands.SwapAccount: FeatureLevel.V1,

@@ -108,6 +108,8 @@ INSTANCE_SETTING = "instance"
 FORKED_SETTING = "forked"
 #: The key of `ClusterView.forked_ms`. It needs feature level 5.
 FORKED_MS_SETTING = "forked_ms"
+#: The key of `ClusterView.is_restore_paused`. Only a restore sets it, at feature level 5.
+RESTORE_PAUSED_SETTING = "restore_paused"
 
 #: Cluster-wide settings. Each reader supplies its own default.
 CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
@@ -122,6 +124,7 @@ CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         INSTANCE_SETTING: Bounds(1),
         FORKED_SETTING: Bounds(0, 1),
         FORKED_MS_SETTING: Bounds(0),
+        RESTORE_PAUSED_SETTING: Bounds(1, 1),
     }
 )
 

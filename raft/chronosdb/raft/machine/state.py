@@ -25,12 +25,14 @@ from chronosdb.raft.machine.commands import (
     GroupCommand,
     NodeCommand,
     Noop,
+    PauseGroup,
     PlanMoves,
     PutClusterSettings,
     PutSchedule,
     RegisterIncarnation,
     RemoveNode,
     Request,
+    ResumeRestore,
     ScheduleCommand,
     SetReplication,
     SwapAccount,
@@ -50,6 +52,7 @@ from chronosdb.raft.machine.settings import (
     FORKED_MS_SETTING,
     FORKED_SETTING,
     INSTANCE_SETTING,
+    RESTORE_PAUSED_SETTING,
     Settings,
     frozen,
     settings_problem,
@@ -101,6 +104,7 @@ class ClusterState:
             AlterPartitions: self._alter_partitions,
             PlanMoves: lambda c: self._topics.plan(c, self._nodes.may_hold),
             PutClusterSettings: self._put_settings,
+            ResumeRestore: self._resume_restore,
             BumpEpochs: self._bump_epochs,
             SwapAccount: self._swap_account,
             SwapWebhook: lambda c: self._webhooks.swap(c, self._groups.view),
@@ -211,7 +215,34 @@ class ClusterState:
     def _change_groups(self, c: GroupCommand) -> Result:
         if isinstance(c, DeleteGroup):
             self._webhooks.delete_of(c.topic, c.group)
-        return self._groups.apply(c, self._topics.get(c.topic), self._index, self.clock_ms)
+        before = self._groups.view.get((c.topic, c.group))
+        result = self._groups.apply(c, self._topics.get(c.topic), self._index, self.clock_ms)
+        # A paused restore also ends once its groups have been resumed one by one.
+        if (
+            RESTORE_PAUSED_SETTING in self._settings
+            and isinstance(c, PauseGroup)
+            and not c.paused
+            and before is not None
+            and before.is_paused_by_restore
+            and not self._restored_groups()
+        ):
+            self._end_restore_pause()
+        return result
+
+    def _resume_restore(self, _: ResumeRestore) -> Result:
+        self._end_restore_pause()
+        for topic, group in self._restored_groups():
+            self._change_groups(PauseGroup(topic, group, paused=False))
+        return Result(Status.OK)
+
+    def _restored_groups(self) -> list[tuple[str, str]]:
+        """Return the groups that a restore has paused."""
+        return [key for key, group in self._groups.view.items() if group.is_paused_by_restore]
+
+    def _end_restore_pause(self) -> None:
+        settings = dict(self._settings)
+        if settings.pop(RESTORE_PAUSED_SETTING, None):
+            self._settings = frozen(settings)
 
     def _change_nodes(self, c: NodeCommand) -> Result:
         if isinstance(c, RemoveNode):
@@ -255,6 +286,10 @@ class ClusterState:
             settings.pop(FORKED_MS_SETTING, None)
             if FORKED_MS_SETTING in self._settings:
                 settings[FORKED_MS_SETTING] = self._settings[FORKED_MS_SETTING]
+        # This command neither begins nor ends a paused restore, even if its view was stale.
+        settings.pop(RESTORE_PAUSED_SETTING, None)
+        if RESTORE_PAUSED_SETTING in self._settings:
+            settings[RESTORE_PAUSED_SETTING] = 1
         if settings != self._settings:
             self._settings = frozen(settings)
         return Result(Status.OK)

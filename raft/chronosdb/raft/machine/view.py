@@ -14,12 +14,15 @@ from chronosdb.raft.machine.settings import (
     FORKED_SETTING,
     INSTANCE_SETTING,
     KAFKA_SETTINGS,
+    RESTORE_PAUSED_SETTING,
     Settings,
 )
 from chronosdb.raft.machine.sorted_map import SortedMap
 
 #: The leader of a partition that has none.
 NO_LEADER = ""
+#: How the `pause_reason` of a group begins if a restore paused it.
+RESTORE_REASON = "restored from backup"
 
 
 class NodeState(StrEnum):
@@ -114,6 +117,11 @@ class GroupInfo:
     #: When it was paused, or 0 if it is running.
     paused_ms: int = 0
     pause_reason: str = ""
+
+    @property
+    def is_paused_by_restore(self) -> bool:
+        """Whether a paused restore has paused the group, and nobody has resumed it since."""
+        return self.pause_reason.startswith(RESTORE_REASON)
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +229,11 @@ class ClusterView:
     def instance(self) -> int:
         """A random id that tells this cluster from others of its name; 0 below feature level 4."""
         return self.settings.get(INSTANCE_SETTING, 0)
+
+    @property
+    def is_restore_paused(self) -> bool:
+        """Whether this cluster was restored paused and not resumed yet. Retention waits then."""
+        return RESTORE_PAUSED_SETTING in self.settings
 
     @property
     def is_forked(self) -> bool:

@@ -22,6 +22,7 @@ from chronosdb.node.api.resources import (
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.raft import ResumeRestore
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.problems import ProblemKind
@@ -153,6 +154,15 @@ class ClusterOperations(BaseSession):
         """Finish a rolling upgrade by enabling the new version's formats. Cannot be undone."""
         await self._backend.admin.finalizer.finalize()
         return self._backend.admin.finalizer.status()
+
+    @operation(Action.OPERATE, on_cluster, m.ResumeRestore)
+    async def resume_restore(self) -> m.RestoreResumed:
+        """Resume the groups, webhooks and retention that a paused restore holds."""
+        metadata = self._backend.metadata
+        view = await metadata.read()
+        groups = [group for group in view.groups.values() if group.is_paused_by_restore]
+        await metadata.submit(ResumeRestore())
+        return m.RestoreResumed(NO_REQUEST, len(groups))
 
     @operation(Action.OPERATE, on_cluster, m.ReadMetadata, also=_read_all)
     async def read_metadata(self, version: int | None = None, skip: int = 0) -> m.MetadataPage:
