@@ -297,9 +297,9 @@ class Partition:
         """
         self._committer.submit(proposal)
 
-    def pause_writes(self, is_paused: bool) -> None:
+    def pause_writes(self, paused: bool) -> None:
         """Stop or resume writing, so that another replica can catch up and become the leader."""
-        self._committer.pause(is_paused)
+        self._committer.pause(paused)
 
     def hurry_acks(self) -> None:
         """Commit the acks that would otherwise wait for the partition's next write."""
