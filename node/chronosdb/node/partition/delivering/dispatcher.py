@@ -150,7 +150,7 @@ class Dispatcher:
         self._recovered_end = committer.end_position
         self.grace_rules = grace_rules
         #: When `run` began, on the monotonic clock. Members can resume their leases from then on.
-        self._led_ms = 0
+        self._led_ms: int | None = None
         self._handovers = 0
         #: Whether the node has been without its lease, and so has refused acks and renewals.
         self._was_suspended = False
@@ -244,7 +244,7 @@ class Dispatcher:
             group.generation = self.generation(name)
             group.reset_ms = self._fork.reset_ms(saved.since_ms)
             group.grace_rules = self.grace_rules
-            group.led_ms = self._led_ms
+            group.led_ms = self._note_leading()
             if group.is_recovered and saved.roster is not None:
                 group.grace.begin(saved.roster, self._recovered_end)
             self._groups[name] = group
@@ -463,9 +463,18 @@ class Dispatcher:
         else:
             outcome(None)
 
+    def _note_leading(self) -> int:
+        """Return when this node began to lead, which is now if nothing has noted it before.
+
+        Grace periods count from that time. A waiting member can open its group before `run` begins.
+        """
+        if self._led_ms is None:
+            self._led_ms = self._env.clock.monotonic_ms()
+        return self._led_ms
+
     async def run(self) -> None:
         """Deliver until stopped, and host the background reads until cancelled."""
-        self._led_ms = self._env.clock.monotonic_ms()
+        self._note_leading()
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
