@@ -98,6 +98,7 @@ OTHER = {
     "join": "n1=10.0.0.1:9001",
     "cluster_name": "blue",
     "cluster_secret_file": "/etc/chronos/secret",
+    "previous_cluster_secret_file": "/etc/chronos/old-secret",
     "peer_listen": "127.0.0.1:9101",
     "peer_advertise": "db1.example:9001",
     "machine": "m1",

@@ -161,3 +161,9 @@ def test_arbitrary_bytes_raise_only_handshake_errors(data):
     for step in (inbound.challenge, inbound.conclude, outbound.prove, outbound.conclude):
         with pytest.raises((BadFrame, Refused)):
             step(data)
+
+
+def test_a_node_without_a_previous_secret_refuses_the_empty_secret() -> None:
+    with pytest.raises(Refused) as caught:
+        _handshake(replace(A, secret=b""))
+    assert caught.value.refusal is Refusal.SECRET

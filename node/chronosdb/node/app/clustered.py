@@ -22,7 +22,12 @@ from chronosdb.node.controller.lifecycle import HeartbeatSender, register_incarn
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.slow_disks import DiskProbe
-from chronosdb.node.datadir.bootstrap import bootstrap_record_path, peer_addresses, read_secret
+from chronosdb.node.datadir.bootstrap import (
+    bootstrap_record_path,
+    peer_addresses,
+    read_previous_secret,
+    read_secret,
+)
 from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.datadir.worker_identity import is_worker
 from chronosdb.node.groups.assigner import Assigner
@@ -164,6 +169,7 @@ class ClusterMode:
             OSError: the peer address cannot be bound.
         """
         secret = read_secret(env, config)
+        previous_secret = read_previous_secret(env, config)
         listen = config.peer_listen
         with address_in_errors(str(listen)):
             listeners = await env.network.listen(listen.host, listen.port)
@@ -176,6 +182,7 @@ class ClusterMode:
             bootstrap_record.directory_id,
             secret,
             env.supported_level,
+            previous_secret,
         )
         named = peer_addresses(config.join, bootstrap_record.node_id)
         of_workers = not config.machine and is_worker(env.disk, config.data_dir)

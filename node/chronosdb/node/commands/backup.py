@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from typing import Any, Final
 
 import click
@@ -13,7 +12,7 @@ from chronosdb.client import Client
 from chronosdb.client.backup_source import BackupSource
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Command, Group, pass_app
-from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.values import format_bytes, format_time
 from chronosdb.node.backup.create import DEFAULT_KEEP, Created, create_backup
@@ -23,12 +22,12 @@ from chronosdb.node.backup.recover import Condition, RecoveryPlan, plan_recovery
 from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup
 from chronosdb.node.backup.verify import verify_backups
-from chronosdb.node.configuration.config import SETTINGS, ConfigError, resolve_config
-from chronosdb.node.configuration.setting_sources import flag_options, read_settings_file
+from chronosdb.node.commands.offline import node_options, reported
+from chronosdb.node.configuration.config import resolve_config
+from chronosdb.node.configuration.setting_sources import read_settings_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, RaftError
-from chronosdb.wal import OsDisk, WalError
-from chronosdb.wal.disk import full_disk_is_clean
+from chronosdb.wal import OsDisk
 
 _EXISTING: Final = click.Path(exists=True, file_okay=False, resolve_path=True)
 _NUMBER: Final = click.IntRange(min=1)
@@ -73,7 +72,7 @@ def create(app: App, directory: str, *, keep: int, quick: bool) -> None:
     async def run(db: Client) -> Created:
         source = BackupSource(db)
         progress = app.output.progress
-        with _reported(directory):
+        with reported(directory):
             return await create_backup(
                 Environment(), source, directory, keep=keep, quick=quick, progress=progress
             )
@@ -126,7 +125,7 @@ def verify(app: App, directory: str, number: int | None) -> None:
 
     Lists corrupt files and exits with code 1 if there are any.
     """
-    with _reported(directory):
+    with reported(directory):
         results = verify_backups(Repository(OsDisk(), directory), number, app.output.progress)
     for each, problems in results.items():
         if app.json:
@@ -143,14 +142,7 @@ def verify(app: App, directory: str, number: int | None) -> None:
         )
 
 
-def _node_options() -> list[click.Option]:
-    options = flag_options(SETTINGS)
-    for option in options:
-        option.hidden = option.name not in _LISTED_SETTINGS
-    return options
-
-
-@backup.command(params=_node_options())
+@backup.command(params=node_options(*_LISTED_SETTINGS))
 @click.argument("directory", metavar="DIR", type=_EXISTING)
 @click.option("--config", metavar="FILE", help="The TOML file that the node will start with.")
 @click.option(
@@ -176,9 +168,9 @@ def restore(
     here. For a cluster, restore the same backup on each node of initial_cluster, then start them.
     """
     env = Environment()
-    with _reported(directory):
+    with reported(directory):
         config, _ = resolve_config(settings, os.environ, read_settings_file)
-    with _reported(config.data_dir):
+    with reported(config.data_dir):
         repository = Repository(env.disk, directory)
         done = restore_backup(env, repository, config, number, app.output.progress, paused=paused)
     _warn(app, done.warnings)
@@ -239,7 +231,7 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
     confirmation.
     """
     env = Environment()
-    with _reported(data_dir), plan_recovery(env, data_dir) as plan:
+    with reported(data_dir), plan_recovery(env, data_dir) as plan:
         node = plan.bootstrap_record.node_id
         if app.json:
             app.output.json(_plan_json(plan))
@@ -323,15 +315,3 @@ def _contents(view: ClusterView) -> str:
 def _warn(app: App, warnings: Iterable[str]) -> None:
     for warning in warnings:
         app.output.note(f"warning: {warning}")
-
-
-@contextmanager
-def _reported(directory: str) -> Iterator[None]:
-    """Turn expected backup, storage and configuration errors into CLI error messages."""
-    try:
-        with full_disk_is_clean(f"write to {directory}"):
-            yield
-    except ConfigError as error:
-        raise Failure("; ".join(error.problems), Exit.USAGE) from error
-    except (BackupError, RaftError, WalError) as error:
-        raise Failure(str(error)) from error

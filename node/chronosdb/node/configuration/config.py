@@ -512,6 +512,12 @@ class Config:
         "File with the secret that authenticates nodes to each other: at least 16 random bytes, "
         "identical on all nodes. Required unless peer_listen is a loopback address.",
     )
+    previous_cluster_secret_file: str = setting(
+        "",
+        PATH_OR_NOTHING,
+        "While the cluster secret is being changed: file with the old secret, which this node "
+        "still accepts and falls back to. Remove the setting once all nodes have the new secret.",
+    )
     peer_listen: Address = setting(
         "127.0.0.1:9001",
         ADDRESS,
@@ -872,6 +878,8 @@ def _reachability_problems(config: Config) -> Iterator[str]:
         address = getattr(config, key)
         if address is not None and (address.is_wildcard or not address.port):
             yield f"{key} {address} is not a connectable address; give a specific host and port"
+    if config.previous_cluster_secret_file and not config.cluster_secret_file:
+        yield "previous_cluster_secret_file needs cluster_secret_file, the file with the new secret"
     if not config.peer_listen.is_loopback and not config.cluster_secret_file:
         yield (
             f"peer_listen {config.peer_listen} can be reached from other machines: anyone could"

@@ -102,16 +102,38 @@ def read_secret(env: Environment, config: Config) -> bytes:
     Raises:
         ConfigError: the secret is unreadable, too short, or required but missing.
     """
-    secret = b""
-    if config.cluster_secret_file:
-        try:
-            secret = env.disk.read_file(config.cluster_secret_file).strip()
-        except OSError as error:
-            raise unreadable("cluster_secret_file", config.cluster_secret_file, error) from None
-        if not secret:
-            raise ConfigError([f"cluster_secret_file {config.cluster_secret_file} is empty"])
-    warn_of_byte_order_mark(config.cluster_secret_file, secret)
+    secret = _read_secret_file(env, "cluster_secret_file", config.cluster_secret_file)
     check_secret(config.peer_listen.host, secret)
+    return secret
+
+
+def read_previous_secret(env: Environment, config: Config) -> bytes:
+    """Read the secret that the cluster is changing from; return b"" if none is configured.
+
+    Raises:
+        ConfigError: the secret is unreadable or too short.
+    """
+    path = config.previous_cluster_secret_file
+    secret = _read_secret_file(env, "previous_cluster_secret_file", path)
+    if secret:
+        check_secret(config.peer_listen.host, secret)
+        logger.warning(
+            "the previous cluster secret is still accepted; once every node has the new one,"
+            " restart each without previous_cluster_secret_file"
+        )
+    return secret
+
+
+def _read_secret_file(env: Environment, setting: str, path: str) -> bytes:
+    if not path:
+        return b""
+    try:
+        secret = env.disk.read_file(path).strip()
+    except OSError as error:
+        raise unreadable(setting, path, error) from None
+    if not secret:
+        raise ConfigError([f"{setting} {path} is empty"])
+    warn_of_byte_order_mark(path, secret)
     return secret
 
 
@@ -128,6 +150,12 @@ def restored_cluster_id(cluster_name: str, digest: str) -> str:
     suffix = _RESTORED + digest[:12]
     name = cluster_name.partition(_RESTORED)[0] or "cluster"
     return name[: _NAME_CHARS_MAX - len(suffix)] + suffix
+
+
+def may_belong_to(config: Config, cluster: str) -> bool:
+    """Tell whether the setting `cluster_name` allows the cluster with this id."""
+    restored = restored_cluster_id(config.cluster_name, cluster.partition(_RESTORED)[2])
+    return not config.cluster_name or cluster in {config.cluster_name, restored}
 
 
 def check_name(cluster: str) -> None:
@@ -182,17 +210,18 @@ def peer_addresses(nodes: Nodes, me: str) -> dict[str, str]:
 
 def _contradictions(config: Config, record: BootstrapRecord, path: str) -> Iterator[str]:
     """Yield an error for each explicit setting that contradicts the bootstrap record."""
-    if config.node_id not in {"", record.node_id}:
+    if config.node_id not in {"", record.node_id, record.replaces}:
         yield (
             f"{path} belongs to node {record.node_id!r}, not {config.node_id!r} (node_id): use its"
             " name, or another data_dir"
         )
-    restored = restored_cluster_id(config.cluster_name, record.cluster_id.partition(_RESTORED)[2])
-    if config.cluster_name and record.cluster_id not in {config.cluster_name, restored}:
+    if not may_belong_to(config, record.cluster_id):
         yield (
             f"{path} belongs to cluster {record.cluster_id!r}, not {config.cluster_name!r}"
             " (cluster_name): use its name, or another data_dir"
         )
+    if record.replaces:
+        return  # The node has joined, but keeps the settings of one that may have been a founder.
     first = {name for name, _ in config.initial_cluster}
     if first and record.joins:
         yield f"{path} belongs to a node that joined a cluster: leave out initial_cluster"

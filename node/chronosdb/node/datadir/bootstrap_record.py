@@ -20,7 +20,7 @@ _FORMAT: Final = 1
 _DIRECTORY_ID_BITS: Final = 128
 
 
-class BootstrapRecord(msgspec.Struct, frozen=True):
+class BootstrapRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     """A node's name, cluster id and initial peers, saved at first start in the file `charter`."""
 
     format: int
@@ -34,6 +34,8 @@ class BootstrapRecord(msgspec.Struct, frozen=True):
     peers: dict[str, str]
     #: Whether the node starts as a non-voter in an existing cluster.
     joins: bool
+    #: The node whose lost disk this directory replaces, or "". The settings still have that name.
+    replaces: str = ""
 
 
 _DECODER: Final = msgspec.json.Decoder(BootstrapRecord)
@@ -49,6 +51,7 @@ def write_bootstrap_record(
     address: str,
     peers: Mapping[str, str],
     joins: bool,
+    replaces: str = "",
 ) -> BootstrapRecord:
     """Write the bootstrap record of a new cluster node, with a fresh directory id.
 
@@ -63,7 +66,7 @@ def write_bootstrap_record(
         raise ConfigError(["a joining node needs the address of an existing node: set join"])
     directory_id = f"{random.getrandbits(_DIRECTORY_ID_BITS):032x}"
     record = BootstrapRecord(
-        _FORMAT, cluster_id, node_id, directory_id, address, dict(peers), joins
+        _FORMAT, cluster_id, node_id, directory_id, address, dict(peers), joins, replaces
     )
     disk.write_file_atomic(path, msgspec.json.encode(record))
     return record

@@ -129,7 +129,7 @@ def _create(env: Environment, config: Config) -> WorkersIdentity:
     else:
         disk.mkdir(data_dir.raft)
         node, record = bootstrap(env, data_dir, config)
-        machine = "" if record is None else node.node_id
+        machine = "" if record is None else record.replaces or node.node_id
         identity = WorkersIdentity(_FORMAT, node.cluster_id, 1, peers, node.node_id, machine)
     _refuse(_problems(config, identity))
     if not identity.machine:

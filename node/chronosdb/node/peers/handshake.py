@@ -11,6 +11,9 @@ the version. Verdicts are authenticated, so an outsider cannot tell a node that 
 An unauthenticated dialler learns nothing that allows offline guessing. An eavesdropper or a fake
 acceptor does obtain a proof, so the secret must be random rather than a passphrase. Clusters
 without a secret (loopback only) use an empty one.
+
+While the secret is being changed, a node knows two. The acceptor continues with the one that the
+dialler has proved, so both sides of a connection always use the same.
 """
 
 from __future__ import annotations
@@ -130,6 +133,13 @@ class LocalNode:
     secret: bytes
     #: The highest feature level that this node supports.
     level: int = LATEST_LEVEL
+    #: The secret that peers may still use while the cluster changes to `secret`; empty if none.
+    previous_secret: bytes = b""
+
+    @property
+    def secrets(self) -> tuple[bytes, ...]:
+        """The secrets that this node accepts, and tries when it dials, in that order."""
+        return (self.secret, self.previous_secret) if self.previous_secret else (self.secret,)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,8 +170,11 @@ class OutboundHandshake:
         validator: PeerValidator,
         nonce: bytes,
         expected: str = "",
+        *,
+        secret: bytes | None = None,
     ) -> None:
-        self._me = me
+        """Prepare a handshake with one of `me.secrets`, by default the current one."""
+        self._secret = me.secret if secret is None else secret
         self._receiver = receiver
         self._validator = validator
         hello = Hello(
@@ -193,7 +206,7 @@ class OutboundHandshake:
         self._directory_id = answer.directory_id
         self._level = answer.level
         self._transcript = _transcript(self.hello, frame)
-        return msgspec.msgpack.encode(Proof(_mac(self._me.secret, "dialler", self._transcript)))
+        return msgspec.msgpack.encode(Proof(_mac(self._secret, "dialler", self._transcript)))
 
     def conclude(self, frame: bytes) -> Keys:
         """Verify the accepting node's final handshake frame, and return the connection's keys.
@@ -206,7 +219,7 @@ class OutboundHandshake:
         if isinstance(answer, Rejection):
             raise Refused(_refusal(answer.refusal), answer.text)
         text = f"{answer.refusal}:{answer.text}".encode()
-        expected = _mac(self._me.secret, "acceptor", self._transcript + text)
+        expected = _mac(self._secret, "acceptor", self._transcript + text)
         if not hmac.compare_digest(answer.mac, expected):
             raise Refused(Refusal.SECRET, "the accepting node does not know the cluster secret")
         if answer.refusal:
@@ -214,7 +227,7 @@ class OutboundHandshake:
         found = self._validator.check_peer(self._receiver, self._directory_id, self._level)
         if found is not None:
             raise Refused(*found)
-        return _keys(self._me.secret, self._transcript)
+        return _keys(self._secret, self._transcript)
 
 
 class InboundHandshake:
@@ -228,6 +241,8 @@ class InboundHandshake:
         #: The cluster that expects another data directory here, if any.
         self._claimant: str | None = None
         self._me = me
+        #: The secret that the dialler has proved, once `conclude` has found it.
+        self._secret = me.secret
         self._validator = validator
         self._nonce = nonce
         self._transcript = b""
@@ -266,24 +281,31 @@ class InboundHandshake:
             BadFrame: the frame is malformed.
         """
         proof = _decoded(frame, _PROOF)
-        if not hmac.compare_digest(proof.mac, _mac(self._me.secret, "dialler", self._transcript)):
+        proved = [
+            secret
+            for secret in self._me.secrets
+            if hmac.compare_digest(proof.mac, _mac(secret, "dialler", self._transcript))
+        ]
+        if not proved:
             raise _rejection(
                 Refusal.SECRET,
                 "the connecting node does not know the cluster secret; the files must be identical,"
                 " including any byte order mark",
             )
+        self._secret = proved[0]
         found = self._validator.check_peer(self.peer, self._directory_id, self._level)
         # A node that this one has replaced or removed has no say.
         if self._claimant and (found is None or found[0] is Refusal.UNKNOWN):
             text = (
                 f"node {self.peer} of cluster {self._claimant} knows node {self._me.node_id} by"
                 " another data directory: mount its volume, or add it under another name"
+                " with `chronos cluster replace`"
             )
             raise Displaced(Refusal.ADDRESS, text, answer=self._verdict(Refusal.ADDRESS, text))
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)
-        return self._verdict("", ""), _keys(self._me.secret, self._transcript)
+        return self._verdict("", ""), _keys(self._secret, self._transcript)
 
     def _hello_problem(self, hello: Hello) -> tuple[Refusal, str] | None:
         me = self._me
@@ -300,7 +322,7 @@ class InboundHandshake:
     def _verdict(self, refusal: str, text: str) -> bytes:
         reason = text[:_REASON_CHARACTERS_MAX]
         content = f"{refusal}:{reason}".encode()
-        mac = _mac(self._me.secret, "acceptor", self._transcript + content)
+        mac = _mac(self._secret, "acceptor", self._transcript + content)
         return msgspec.msgpack.encode(Verdict(refusal, reason, mac))
 
 

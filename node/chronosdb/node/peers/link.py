@@ -19,6 +19,7 @@ from chronosdb.node.peers.handshake import (
     Keys,
     LocalNode,
     OutboundHandshake,
+    Refusal,
     Refused,
 )
 from chronosdb.node.peers.membership import PeerList
@@ -97,7 +98,7 @@ class Link:
         while True:
             began_s = trio.current_time()
             self._found = False
-            problem = await self._connect_once()
+            problem = await self._connect()
             if self._addresses[0] == self.address:
                 self._report(problem)
             if not self._found:
@@ -106,8 +107,25 @@ class Link:
                 backoff.reset()
             await trio.sleep(backoff.next_s() * (0.5 + self._context.random() / 2))
 
-    async def _connect_once(self) -> str:
-        """Run one connection and return the reason why it ended."""
+    async def _connect(self) -> str:
+        """Run one connection and return the reason why it ended.
+
+        A peer that refuses the cluster secret may not have been given it yet, so the previous
+        secret is tried at once.
+        """
+        problem = ""
+        for secret in self._context.me.secrets:
+            try:
+                return await self._connect_with(secret)
+            except Refused as refused:
+                self._context.on_refused(self._peer, refused)
+                problem = f"handshake with {self._addresses[0]} refused: {refused}"
+                if refused.refusal is not Refusal.SECRET:
+                    break
+        return problem
+
+    async def _connect_with(self, secret: bytes) -> str:
+        """Do the work of `_connect` with one secret. Raises Refused."""
         try:
             with trio.fail_after(_DIAL_S):
                 stream = await self._context.network.open_stream(*split_address(self._addresses[0]))
@@ -116,29 +134,31 @@ class Link:
         except OSError as error:
             return f"{self._addresses[0]} cannot be reached: {error}"
         try:
-            return await self._use(stream)
+            return await self._use(stream, secret)
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _use(self, stream: trio.abc.Stream) -> str:
+    async def _use(self, stream: trio.abc.Stream, secret: bytes) -> str:
         reader = FrameReader()
         try:
             with trio.fail_after(_HANDSHAKE_S):
-                keys = await self._handshake(stream, reader)
-        except Refused as refused:
-            self._context.on_refused(self._peer, refused)
-            return f"handshake with {self._addresses[0]} refused: {refused}"
+                keys = await self._handshake(stream, reader, secret)
         except BadFrame as error:
             return f"{self._addresses[0]} is not a ChronosDB peer port: {error}"
         except (trio.TooSlowError, trio.BrokenResourceError):
             return f"{self._addresses[0]} did not finish the handshake"
         return await self._serve(stream, reader, keys)
 
-    async def _handshake(self, stream: trio.abc.Stream, reader: FrameReader) -> Keys:
+    async def _handshake(self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes) -> Keys:
         context = self._context
         expected = context.validator.directory_id(self._peer)
         handshake = OutboundHandshake(
-            context.me, self._peer, context.validator, nonce(context.random_bytes), expected
+            context.me,
+            self._peer,
+            context.validator,
+            nonce(context.random_bytes),
+            expected,
+            secret=secret,
         )
         await stream.send_all(framed(handshake.hello))
         proof = handshake.prove(await read_frame(stream, reader))

@@ -54,7 +54,7 @@ class PeerList(PeerValidator):
         if peer.directory_id not in {"", directory_id}:
             return Refusal.DIRECTORY, (
                 f"node {node} has another data directory; one that lost its disk must come back"
-                " under another name"
+                " under another name, which `chronos cluster replace` arranges"
             )
         self.levels[node] = level
         if self.is_outdated(node):
