@@ -38,7 +38,7 @@ async def test_one_command_resumes_a_paused_restore(tmp_path):
             assert [one.kind for one in (await db.cluster.status()).notices] == ["restore_paused"]
             done = await chronos("backup", "resume", node=new)
             assert done.out == "resumed 1 group; retention is on\n"
-            async with db.consume("t", group="g") as events:
+            async with db.consume("t", group="g", mode="shared") as events:
                 assert (await anext(events)).message_id == "a"
             assert (await db.cluster.status()).notices == []
     finally:
