@@ -19,7 +19,7 @@ from bench.lab import Lab
 from bench.node_process import NodeProcess, worker_options
 
 _TOPIC: Final = "/api/v1/topics/bench"
-_EVENT: Final = {"payload": "x" * 256}
+_EVENT: Final = {"payload": "x" * 256, "after": "1h"}
 _PARTITIONS: Final = 12
 #: A process imports the API at its first request.
 _WARM_REQUESTS: Final = 10

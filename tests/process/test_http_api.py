@@ -115,8 +115,9 @@ async def test_tokens_certificates_hosts_and_limits_apply_over_tls(tmp_path, wor
 
 
 @pytest.mark.soak
-async def test_one_worker_serves_the_timeline_while_other_requests_rotate(tmp_path):
+async def test_one_worker_serves_the_timeline_while_connections_rotate(tmp_path):
     async with serving(tmp_path, 2) as node, client(node.http) as http:
+        http.headers["connection"] = "close"
         servers = {(await http.get("/cluster")).json()["answered_by"] for _ in range(2)}
         assert len(servers) == 2
         await until(
@@ -127,6 +128,19 @@ async def test_one_worker_serves_the_timeline_while_other_requests_rotate(tmp_pa
         ]
         for _ in range(2):
             assert (await http.get("/timeline")).json()["activity"][:1] == history[:1]
+
+
+@pytest.mark.soak
+async def test_the_port_of_workers_serves_while_its_supervisor_is_busy(tmp_path):
+    """A supervisor that relayed each request would limit the machine to one core."""
+    async with serving(tmp_path, 2) as node, client(node.http) as http:
+        await http.put("/topics/t")
+        node.send(signal.SIGSTOP)
+        try:
+            reply = await http.post("/topics/t/events", json={"payload": "x"})
+        finally:
+            node.send(signal.SIGCONT)
+        assert reply.status_code == 200
 
 
 @pytest.mark.soak

@@ -18,13 +18,14 @@ from functools import partial
 import msgspec
 import trio
 
-from chronosdb.node.app.node import Node, StartedNode
+from chronosdb.node.app.node import StartedNode
 from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
 from chronosdb.node.runtime import gc_tuning
 from chronosdb.node.runtime.threads import start_daemon
-from chronosdb.node.workers.process import SECRET_VARIABLE
+from chronosdb.node.workers.link import LINK_DECODER, LINK_VARIABLE
 from chronosdb.node.workers.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
+from chronosdb.node.workers.supervised import SupervisedNode
 
 
 class _Announcement:
@@ -72,8 +73,8 @@ def _exit_at_end(pipe: int) -> None:
 
 
 def _run(config: Config) -> None:
-    secret = os.environ[SECRET_VARIABLE].encode()
-    node = partial(Node, config, supervisor_secret=secret)
+    link = LINK_DECODER.decode(os.environ[LINK_VARIABLE])
+    node = partial(SupervisedNode, config, link)
     run_service(config, node, _Announcement(), worker=config.node_id)
 
 

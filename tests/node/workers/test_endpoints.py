@@ -69,6 +69,14 @@ async def test_metrics_include_reachable_workers_and_mark_the_rest_down() -> Non
     assert 'chronosdb_worker_up{worker="b"} 0.0' in lines
 
 
+async def test_ready_waits_for_the_workers_that_are_still_to_be_added() -> None:
+    them = pages(FakeNetwork(a=OK + b"READY"), worker("a"))
+    them.is_started = False
+    status, _, body = await them.respond("/ready", Credentials())
+    assert status == 503
+    assert body == b"STARTING"
+
+
 async def test_health_and_unknown_paths_do_not_contact_workers() -> None:
     them = pages(FakeNetwork(), worker("a"))
     assert (await them.respond("/health", Credentials()))[::2] == (200, b"OK")

@@ -130,17 +130,20 @@ class Node:
         self._config = config
         env = env or Environment(threads=WorkerThreads(async_fsync=config.async_fsync))
         self._env = env.watched()
-        self._tls = NodeTls(self._env, config)
-        self._kafka = KafkaListener(self._env, config, self._tls)
+        self.tls = NodeTls(self._env, config)
+        self._kafka = KafkaListener(self._env, config, self.tls)
         self._webhooks = WebhookSupport(self._env, config)
         self._clock_file = ClockFile(self._env, config.data_dir)
         self._stop = trio.Event()
-        self._output = Budget(config.output_budget_bytes, "output_budget")
+        self.output = Budget(config.output_budget_bytes, "output_budget")
         self._input = Budget(config.input_budget_bytes, "input_budget")
         self._health = http.NodeEndpoints()
-        site = LazyApplication(lambda: self.service if self._serving else None, self._env)
+        #: The HTTP API and the dashboard, without the checks that `site` adds.
+        self.application = LazyApplication(
+            lambda: self.service if self._serving else None, self._env
+        )
         #: The ASGI application of the HTTP API and the dashboard.
-        self.site = self._health.site = Guard(site, config, self._tls.covers)
+        self.site = self._health.site = Guard(self.application, config, self.tls.covers)
         self._http_app = with_forwarded_client(self._health, supervisor_secret)
         self._http_address: str | None = None
         self._admin_token: str | None = None
@@ -188,16 +191,16 @@ class Node:
                     nursery.start_soon(self._cancel_startup_on_stop, nursery.cancel_scope)
                     nursery.start_soon(env.clock.watch)
                     nursery.start_soon(opener.loop.run)
-                    nursery.start_soon(self._output.run)
+                    nursery.start_soon(self.output.run)
                     nursery.start_soon(self._input.run)
-                    self._tls.start_reloading(nursery)
+                    self.tls.start_reloading(nursery)
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
                             urls = await nursery.start(
-                                partial(http.serve, output=self._output),
+                                partial(http.serve, output=self.output),
                                 self._http_app,
                                 str(config.http),
-                                self._tls.acceptor,
+                                self.tls.acceptor,
                                 config.http_idle_timeout_ms,
                             )
                         self._http_address = urls[0].removeprefix("http://")
@@ -208,7 +211,7 @@ class Node:
                         mode = StandaloneMode(env, config, identity, opener, data_dir.raft)
                     else:
                         mode = await ClusterMode.open(
-                            env, config, bootstrap_record, opener, data_dir.raft, tls=self._tls
+                            env, config, bootstrap_record, opener, data_dir.raft, tls=self.tls
                         )
                     self.mode = mode
                     await nursery.start(mode.run)
@@ -275,7 +278,7 @@ class Node:
             nursery.start_soon(scheduler.run)
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
-            nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
+            nursery.start_soon(_run_server, server, self.tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service)
             self._webhooks.start(nursery, self.service)
             self._report_ready(identity, mode, backend.consumers)
@@ -316,7 +319,7 @@ class Node:
         overview.add_check(partial(late_node, load.lateness, load.busy))
         overview.add_check(partial(look_ahead_problems, broker))
         overview.add_check(partial(clock_notices, self._env.clock))
-        if (files := self._tls.files) is not None:
+        if (files := self.tls.files) is not None:
             overview.add_check(
                 partial(certificate_problems, files, self._env.clock, identity.node_id)
             )
@@ -379,11 +382,11 @@ class Node:
             return [
                 *await mode.metrics(),
                 *scrubber.metrics(),
-                *tls_metrics(self._tls),
+                *tls_metrics(self.tls),
                 *self._webhooks.metrics(),
                 waiting_metric(self._env.disk_watch),
                 *self._kafka.metrics(),
-                *budget_metrics(self._input, self._output),
+                *budget_metrics(self._input, self.output),
                 *(self.service.metrics() if self.service else ()),
                 *load.metrics(),
                 *clock_metrics(self._env.clock),
@@ -461,7 +464,7 @@ class Node:
             withdrawer=withdrawer,
             restorer=Restorer(broker, metadata, locator),
             eraser=Eraser(broker, fanout, withdrawer),
-            puller=Puller(broker, metadata, fanout, env.random, self._output),
+            puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
             stats=Stats(env, broker, details, server.traffic, load.busy),
@@ -474,7 +477,7 @@ class Node:
             routes=RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
             webhooks=webhooks,
             is_cut_off=mode.is_cut_off,
-            output=self._output,
+            output=self.output,
             input=self._input,
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -18,7 +19,7 @@ from chronosdb.node.runtime.environment import Network
 from chronosdb.node.workers.exposition import merged
 from chronosdb.node.workers.process import WorkerProcess
 
-_TIMEOUT_S: Final = 5.0
+TIMEOUT_S: Final = 5.0
 _PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 _CHUNK_BYTES: Final = 65_536
 
@@ -57,11 +58,7 @@ class WorkerEndpoints(Endpoints):
         return (503, TEXT, "".join(not_ready).encode()) if not_ready else (200, TEXT, b"READY")
 
     async def _metrics(self, client: Credentials) -> Response:
-        headers = (
-            forwarded.HEADER + b": " + forwarded.describe_client(client, self._secret) + b"\r\n"
-        )
-        if client.token:
-            headers += f"Authorization: Bearer {client.token}\r\n".encode()
+        headers = client_headers(client, self._secret)
         responses = await self._get_all("/metrics", headers)  # Each worker checks the credentials.
         for status, body in responses.values():
             if status in {401, 429}:
@@ -87,20 +84,31 @@ class WorkerEndpoints(Endpoints):
 
         async def collect(worker: WorkerProcess) -> None:
             if worker.serving is not None and worker.serving.http is not None:
-                responses[worker.name] = await self._get(worker.serving.http, path, headers)
+                responses[worker.name] = await get(
+                    self._network, worker.serving.http, path, headers
+                )
 
         async with trio.open_nursery() as nursery:
             for worker in self._workers:
                 nursery.start_soon(collect, worker)
         return responses
 
-    async def _get(self, address: str, path: str, headers: bytes) -> tuple[int, bytes]:
-        with trio.move_on_after(_TIMEOUT_S):
-            try:
-                return await fetch(self._network, address, path, headers)
-            except (OSError, trio.BrokenResourceError, ValueError):
-                pass
-        return 503, b"NO ANSWER"
+
+def client_headers(client: Credentials, secret: bytes) -> bytes:
+    """Return the header lines with which another process of this machine checks a client."""
+    headers = forwarded.HEADER + b": " + forwarded.describe_client(client, secret) + b"\r\n"
+    if client.token:
+        headers += f"Authorization: Bearer {client.token}\r\n".encode()
+    return headers
+
+
+async def get(
+    network: Network, address: str, path: str, headers: bytes, timeout_s: float = TIMEOUT_S
+) -> tuple[int, bytes]:
+    """Return the status and body of a page, or status 503 if it cannot be fetched in time."""
+    with trio.move_on_after(timeout_s), suppress(OSError, trio.BrokenResourceError, ValueError):
+        return await fetch(network, address, path, headers)
+    return 503, b"NO ANSWER"
 
 
 async def fetch(

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from typing import Final
 
 import msgspec
@@ -15,6 +16,8 @@ import trio
 from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.handover import ConnectionSender
+from chronosdb.node.workers.link import LINK_VARIABLE, SupervisorLink
 from chronosdb.node.workers.ready_message import HEARTBEAT_S, READY_DECODER, ReadyMessage
 
 logger = logging.getLogger(__name__)
@@ -33,8 +36,8 @@ _MISSED_MAX: Final = 30
 _EXIT_BAD_CONFIG: Final = 2
 #: The exit code of a worker that its cluster refuses for good.
 EXIT_REMOVED: Final = 3
-#: The environment variable with the secret that signs the HTTP requests between the processes.
-SECRET_VARIABLE: Final = "CHRONOSDB_SUPERVISOR_SECRET"  # noqa: S105 - the name of the variable
+#: A worker that has missed more heartbeats than this gets no new HTTP connections.
+_MISSED_WHILE_RESPONSIVE: Final = 2
 #: The shell's exit code for a command that cannot be executed.
 _NOT_STARTED: Final = 126
 
@@ -55,13 +58,16 @@ class WorkerProcess:
         name: str,
         command: Callable[[str | None], Sequence[str]],
         stop_timeout_s: float,
-        secret: bytes = b"",
+        link: SupervisorLink | None = None,
     ) -> None:
         self.name = name
         #: Returns the worker's flags, given its previous listen address, if any.
         self._command = command
         self._stop_timeout_s = stop_timeout_s + _GRACE_S
-        self._secret = secret
+        self._link = link or SupervisorLink()
+        self._connections: ConnectionSender | None = None
+        #: The heartbeats that are missing, including the one that is awaited.
+        self._missed = 0
         #: None while the worker is not serving.
         self.serving: ReadyMessage | None = None
         self.restarts = 0
@@ -100,17 +106,34 @@ class WorkerProcess:
             if trio.current_time() - began_s > _STABLE_S:
                 backoff.reset()
 
+    def hand_over(self, connection: trio.SocketStream) -> bool:
+        """Pass an HTTP connection to the worker. Return False if it cannot take one now."""
+        if self.serving is None or self._missed > _MISSED_WHILE_RESPONSIVE:
+            return False
+        return self._connections is not None and self._connections.send(connection)
+
     async def _run_once(self, task_status: trio.TaskStatus[None]) -> int:
         """Run one process until it exits, and return its exit code."""
+        with closing(ConnectionSender()) as connections:
+            self._connections = connections
+            process = await self._open(connections.far_end.fileno())
+            connections.far_end.close()  # Sending then fails as soon as the worker has ended.
+            return await self._watch(process, task_status)
+
+    async def _open(self, channel: int) -> trio.Process:
         command = [*_COMMAND, *self._command(self.address)]
+        link = msgspec.json.encode(msgspec.structs.replace(self._link, channel=channel)).decode()
         # Use a new process group, so Ctrl-C reaches only the supervisor, which stops the worker.
-        process = await trio.lowlevel.open_process(
+        return await trio.lowlevel.open_process(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,
-            env=_environment(os.environ) | {SECRET_VARIABLE: self._secret.decode()},
+            env=_environment(os.environ) | {LINK_VARIABLE: link},
+            pass_fds=[channel],
         )
+
+    async def _watch(self, process: trio.Process, task_status: trio.TaskStatus[None]) -> int:
         logger.debug("started worker process %s with pid %d", self.name, process.pid)
         try:
             self.serving = await _read_ready_message(process)
@@ -131,17 +154,17 @@ class WorkerProcess:
         Timeouts are counted, not timed, so that a pause of the whole machine kills nothing.
         """
         assert process.stdout is not None
-        missed = 0
-        while missed < _MISSED_MAX:
-            missed += 1
+        self._missed = 0
+        while self._missed < _MISSED_MAX:
+            self._missed += 1
             with trio.move_on_after(HEARTBEAT_S):
                 if not await process.stdout.receive_some(_LINE_BYTES):
                     return
-                missed = 0
+                self._missed = 0
         logger.error(
             "process %s has not responded for %g s and is being killed; its data is safe",
             self.name,
-            missed * HEARTBEAT_S,
+            self._missed * HEARTBEAT_S,
         )
         self.serving = None
         process.kill()

@@ -1,5 +1,7 @@
-"""Passes API and dashboard requests from the supervisor's HTTP port to its workers, in turn.
+"""Relays API and dashboard requests to a machine's workers, in turn.
 
+Most requests need no relay, because a worker has their connection (`supervised.py`). The relay is
+for the timeline, and for connections that the supervisor accepted while no worker could take them.
 Bodies are streamed. The worker authenticates the client and applies all limits.
 """
 
@@ -8,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, Protocol
 
 import h11
 import trio
@@ -19,7 +21,7 @@ from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.workers.process import WorkerProcess
+from chronosdb.node.workers.ready_message import ReadyMessage
 
 _CONNECT_S: Final = 2.0
 #: Longer than a worker allows for a request's body and a long poll together.
@@ -30,10 +32,22 @@ _IDLE_MAX: Final = 32
 _CHUNK_BYTES: Final = 65_536
 _REQUEST_HEADERS: Final = {b"authorization", b"content-type", b"content-encoding", b"if-none-match"}
 #: Each worker collects this for itself and keeps its own history, so all viewers share one worker.
-_TIMELINE: Final = "/api/v1/timeline"
+TIMELINE: Final = "/api/v1/timeline"
 #: Response headers that the supervisor's own server sets.
 _OWN_HEADERS: Final = {b"connection", b"transfer-encoding", b"date", b"server"}
 _BROKEN: Final = (OSError, trio.BrokenResourceError, h11.ProtocolError)
+
+
+class Destination(Protocol):
+    """A process to which requests can be relayed."""
+
+    @property
+    def name(self) -> str:
+        """The name to use in errors."""
+
+    @property
+    def serving(self) -> ReadyMessage | None:
+        """The addresses of the process, or None while it does not serve."""
 
 
 class _Link:
@@ -89,7 +103,7 @@ class _Link:
 class WorkerProxy:
     """An ASGI application that raises HttpError if no worker responds."""
 
-    def __init__(self, workers: Sequence[WorkerProcess], network: Network, secret: bytes) -> None:
+    def __init__(self, workers: Sequence[Destination], network: Network, secret: bytes) -> None:
         self._workers = workers
         self._turn = 0
         self._network = network
@@ -99,8 +113,8 @@ class WorkerProxy:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Relay one request, whose Host and Origin have been checked."""
         start = 0
-        if scope["path"] != _TIMELINE:
-            self._turn = start = (self._turn + 1) % len(self._workers)
+        if scope["path"] != TIMELINE:
+            self._turn = start = (self._turn + 1) % max(len(self._workers), 1)
         for worker in [*self._workers[start:], *self._workers[:start]]:
             if (link := await self._connect(worker)) is not None:
                 break
@@ -120,7 +134,7 @@ class WorkerProxy:
             detail = f"worker {worker.name} did not respond; a change may still take effect"
             raise HttpError(503, "connection_lost", detail)
 
-    async def _connect(self, worker: WorkerProcess) -> _Link | None:
+    async def _connect(self, worker: Destination) -> _Link | None:
         address = None if worker.serving is None else worker.serving.http
         while idle := self._idle[worker.name]:
             link = idle.pop()

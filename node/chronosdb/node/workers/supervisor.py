@@ -1,7 +1,7 @@
 """The supervisor, which starts the workers in dependency order and keeps them running.
 
-It stores no events and only relays HTTP requests, so it rarely fails. If it does exit, the workers
-exit too.
+It stores no events and passes HTTP connections on to the workers, so it rarely fails. If it does
+exit, the workers exit too.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.worker_identity import WorkersIdentity, load_or_create_workers
 from chronosdb.node.frontends.http import server
+from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment, address_in_errors
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
+from chronosdb.node.workers.link import SupervisorLink
 from chronosdb.node.workers.process import WorkerProcess
 from chronosdb.node.workers.proxy import WorkerProxy
 from chronosdb.node.workers.worker_set import WorkerSet
@@ -36,6 +38,7 @@ from chronosdb.wal.layout import join
 _REQUEST_S: Final = 15.0
 _LOCK: Final = "workers.lock"
 _SECRET_BYTES: Final = 32
+_ANY_PORT: Final = "127.0.0.1:0"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,8 @@ class Supervisor:
         self._tls = NodeTls(self._env, config)
         self._admin_token = read_admin_token(self._env.disk, config.admin_token_file)
         self._secret = self._env.random.randbytes(_SECRET_BYTES).hex().encode()
+        self._processes: list[WorkerProcess] = []
+        self._turn = 0
         self._stop = trio.Event()
 
     def stop(self) -> None:
@@ -76,23 +81,15 @@ class Supervisor:
         disk = self._env.disk
         disk.mkdir(config.data_dir)
         with self._locked_directory() as identity:
-            workers = WorkerSet(config, disk, identity, self._connect, self._secret)
-            pages = self._endpoints(workers.processes)
+            pages = self._endpoints()
             pages.is_started = False
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_on_stop, nursery.cancel_scope)
                 self._tls.start_reloading(nursery)
-                if config.http is not None:
-                    output = Budget(config.output_budget_bytes, "output_budget")
-                    nursery.start_soon(output.run)
-                    with address_in_errors(str(config.http)):
-                        await nursery.start(
-                            partial(server.serve, output=output),
-                            pages,
-                            str(config.http),
-                            self._tls.acceptor,
-                            config.http_idle_timeout_ms,
-                        )
+                link = await self._serve_http(nursery, pages)
+                workers = WorkerSet(
+                    config, disk, identity, self._connect, link, processes=self._processes
+                )
                 await nursery.start(workers.run)
                 pages.is_started = True
                 assert workers.first.address is not None
@@ -113,10 +110,36 @@ class Supervisor:
                 node_lock.close()
             yield identity
 
-    def _endpoints(self, workers: list[WorkerProcess]) -> WorkerEndpoints:
+    async def _serve_http(self, nursery: trio.Nursery, pages: WorkerEndpoints) -> SupervisorLink:
+        """Open the machine's HTTP port, and the port at which workers ask for its pages."""
+        config = self._config
+        if config.http is None:
+            return SupervisorLink()
+        output = Budget(config.output_budget_bytes, "output_budget")
+        nursery.start_soon(output.run)
+        serve = partial(
+            server.serve,
+            tls=self._tls.acceptor,
+            idle_timeout_ms=config.http_idle_timeout_ms,
+            output=output,
+        )
+        with address_in_errors(str(config.http)):
+            await nursery.start(partial(serve, hand_over=self._hand_over), pages, str(config.http))
+        [url] = await nursery.start(serve, with_forwarded_client(pages, self._secret), _ANY_PORT)
+        return SupervisorLink(self._secret.decode(), str(config.http), url.removeprefix("http://"))
+
+    def _hand_over(self, connection: trio.SocketStream) -> bool:
+        """Pass a new HTTP connection to the next worker that can take it, if there is one."""
+        for _ in self._processes:
+            self._turn = (self._turn + 1) % len(self._processes)
+            if self._processes[self._turn].hand_over(connection):
+                return True
+        return False
+
+    def _endpoints(self) -> WorkerEndpoints:
         network = self._tls.network(workers=True)
-        endpoints = WorkerEndpoints(workers, network, self._secret)
-        proxy = WorkerProxy(workers, network, self._secret)
+        endpoints = WorkerEndpoints(self._processes, network, self._secret)
+        proxy = WorkerProxy(self._processes, network, self._secret)
         endpoints.site = Guard(proxy, self._config, self._tls.covers)
         return endpoints
 

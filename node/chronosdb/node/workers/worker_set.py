@@ -29,6 +29,7 @@ from chronosdb.node.datadir.worker_identity import (
     write_workers_identity,
 )
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.workers.link import SupervisorLink
 from chronosdb.node.workers.membership import Membership
 from chronosdb.node.workers.process import WorkerProcess, WorkerRemoved
 from chronosdb.wal import DataDir, Disk
@@ -49,19 +50,22 @@ class WorkerSet:
         disk: Disk,
         identity: WorkersIdentity,
         connect: Callable[[str], AbstractAsyncContextManager[Client]],
-        secret: bytes,
+        link: SupervisorLink,
+        *,
+        processes: list[WorkerProcess],
     ) -> None:
         self._config = config
         self._disk = disk
         self._identity = identity
         self._connect = connect
-        self._secret = secret
+        self._link = link
         self._membership = Membership(config, identity, self._connect_to_first)
         self._has_moved = identity.peers != first_peer_address(config)
         self._first_started = trio.Event()
         self.first = self._process(FIRST_WORKER, identity.first_name)
         #: The workers that should be serving, starting with worker 1.
-        self.processes = [self.first]
+        self._processes = processes
+        processes.append(self.first)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the workers until cancelled. Startup ends when all serve that may do so now.
@@ -118,7 +122,7 @@ class WorkerSet:
             except* WorkerRemoved:
                 logger.debug("the cluster has refused worker %s", slot.name)
             await self._membership.wait_until_removed(slot.name, slot.settled.set)
-            self.processes[:] = [one for one in self.processes if one.name != slot.name]
+            self._processes[:] = [one for one in self._processes if one.name != slot.name]
             directories.discard(self._disk, directory)
             logger.info("worker %s has left the cluster", slot.name)
             if is_surplus:
@@ -129,7 +133,7 @@ class WorkerSet:
         """Drain a surplus worker. It stays a member, because a later start may need its name."""
         if directories.holds_partitions(self._disk, self._directory(slot.number)):
             await self._run_worker(slot)
-            self.processes[:] = [one for one in self.processes if one.name != slot.name]
+            self._processes[:] = [one for one in self._processes if one.name != slot.name]
         else:
             slot.settled.set()
             await self._membership.drain(worker_name(slot.number))
@@ -139,7 +143,7 @@ class WorkerSet:
         stored = directories.stored_name(self._disk, self._directory(slot.number))
         slot.name = stored or await self._admit(slot)
         process = self._process(slot.number, slot.name)
-        self.processes.append(process)
+        self._processes.append(process)
         async with trio.open_nursery() as tasks:
             if stored and self._has_moved:
                 tasks.start_soon(self._membership.update_address, slot.number, slot.name)
@@ -180,7 +184,7 @@ class WorkerSet:
             listen = None if before is None else Address(*split_address(before))
             return arguments(config_of(self._config, self._identity, number, name, listen=listen))
 
-        return WorkerProcess(name, command, self._config.shutdown_timeout_ms / 1000, self._secret)
+        return WorkerProcess(name, command, self._config.shutdown_timeout_ms / 1000, self._link)
 
     def _directory(self, number: int) -> str:
         return self._identity.directory_of(self._config.data_dir, number)

@@ -13,10 +13,12 @@ from typing import Any, Final, TypeAlias, cast
 import hypercorn.protocol
 import hypercorn.trio.run
 import trio
+from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config as HypercornConfig
 from hypercorn.events import Closed, Event, RawData
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
+from hypercorn.trio.worker_context import WorkerContext
 from typing_extensions import override
 
 from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Resource
@@ -47,6 +49,7 @@ _TLS_REQUIRED: Final = (
 
 #: Status, content type, body.
 Response: TypeAlias = tuple[int, str, bytes]
+HandOver: TypeAlias = Callable[[trio.SocketStream], bool]
 
 
 class Endpoints(ABC):
@@ -120,6 +123,8 @@ class _Config(HypercornConfig):
     #: Used instead of Hypercorn's TLS, which cannot reload a certificate.
     tls: Acceptor | None = None
     connections = 0
+    #: Passes a new connection to another process, or returns False to have it served here.
+    hand_over: HandOver | None = None
 
 
 class _HypercornStream:
@@ -166,11 +171,13 @@ class _Connection(TCPServer):
     _input_ended = False
 
     async def run(self) -> None:
-        descriptor = cast("trio.SocketStream", self.stream).socket.fileno()
-        if open_files.is_reserved(descriptor, monitoring=True):
+        config = cast("_Config", self.config)
+        stream = cast("trio.SocketStream", self.stream)
+        if config.hand_over is not None and config.hand_over(stream):
+            return
+        if open_files.is_reserved(stream.socket.fileno(), monitoring=True):
             logger.warning("an HTTP connection was refused: too many open files")
             return
-        config = cast("_Config", self.config)
         if config.connections >= _CONNECTIONS_MAX:
             logger.warning("an HTTP connection was refused: %d are open", config.connections)
             return
@@ -252,6 +259,7 @@ async def serve(
     idle_timeout_ms: int | None = None,
     *,
     output: Budget | None = None,
+    hand_over: HandOver | None = None,
     task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
@@ -259,19 +267,11 @@ async def serve(
     Raises:
         OSError: the address cannot be bound.
     """
-    config = _Config()
-    config.tls = tls
-    if idle_timeout_ms is not None:
-        config.keep_alive_timeout = idle_timeout_ms / 1000
+    config = _config(tls, idle_timeout_ms)
+    config.hand_over = hand_over
     # Bind here so that addresses are interpreted as for the node's other ports.
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
-    config.h11_max_incomplete_size = 64 * 1024  # A cursor grows with the partition count.
-    # At this count, Hypercorn closes an HTTP/2 connection without sending its open responses.
-    config.keep_alive_max_requests = sys.maxsize
-    config.accesslog = None
-    config.errorlog = None
-    config.graceful_timeout = 0.5
     app = within_budget(app, output or Budget(), _SEND_TIMEOUT_S)
     await hypercorn.trio.serve(
         app,  # type: ignore[arg-type]  # hypercorn's ASGI types are TypedDicts per message
@@ -279,3 +279,36 @@ async def serve(
         shutdown_trigger=trio.sleep_forever,
         task_status=task_status,
     )
+
+
+async def serve_accepted(
+    app: App,
+    listener: trio.abc.Listener[trio.SocketStream],
+    tls: Acceptor | None,
+    idle_timeout_ms: int,
+    *,
+    output: Budget,
+) -> None:
+    """Serve `app` on connections that another process has accepted, until cancelled."""
+    wrapped = ASGIWrapper(cast("Any", within_budget(app, output, _SEND_TIMEOUT_S)))
+    config = _config(tls, idle_timeout_ms)
+    context = WorkerContext(max_requests=None)
+
+    async def handle(stream: trio.SocketStream) -> None:
+        await _Connection(wrapped, config, context, {}, cast("Any", stream)).run()
+
+    await trio.serve_listeners(handle, [listener])
+
+
+def _config(tls: Acceptor | None, idle_timeout_ms: int | None) -> _Config:
+    config = _Config()
+    config.tls = tls
+    if idle_timeout_ms is not None:
+        config.keep_alive_timeout = idle_timeout_ms / 1000
+    config.h11_max_incomplete_size = 64 * 1024  # A cursor grows with the partition count.
+    # At this count, Hypercorn closes an HTTP/2 connection without sending its open responses.
+    config.keep_alive_max_requests = sys.maxsize
+    config.accesslog = None
+    config.errorlog = None
+    config.graceful_timeout = 0.5
+    return config

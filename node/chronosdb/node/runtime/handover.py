@@ -1,0 +1,64 @@
+"""Passes accepted connections to another process, as descriptors over a Unix socket."""
+
+from __future__ import annotations
+
+import array
+import logging
+import socket
+import sys
+from typing import Final
+
+import trio
+from typing_extensions import override
+
+logger = logging.getLogger(__name__)
+
+#: macOS can drop a socket whose sender closes it before the receiver has taken it.
+_IS_RELIABLE: Final = sys.platform != "darwin"
+_DESCRIPTOR_BYTES: Final = array.array("i").itemsize
+
+
+class ConnectionSender:
+    """One process's end of a new channel. The receiving process inherits `far_end`."""
+
+    def __init__(self) -> None:
+        self._near, self.far_end = socket.socketpair()
+        self._near.setblocking(False)
+
+    def send(self, connection: trio.SocketStream) -> bool:
+        """Pass a connection on without waiting. Return False if the receiver cannot take it."""
+        if not _IS_RELIABLE:
+            return False
+        try:
+            socket.send_fds(self._near, [b"c"], [connection.socket.fileno()])
+        except OSError:
+            return False
+        return True
+
+    def close(self) -> None:
+        """Close both ends."""
+        self._near.close()
+        self.far_end.close()
+
+
+class ConnectionReceiver(trio.abc.Listener[trio.SocketStream]):
+    """A listener for the connections that a `ConnectionSender` passes on."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._channel = trio.socket.socket(fileno=descriptor)
+
+    @override
+    async def accept(self) -> trio.SocketStream:
+        while True:
+            data, extras, _, _ = await self._channel.recvmsg(1, socket.CMSG_LEN(_DESCRIPTOR_BYTES))
+            if not data:  # The sender has ended, and this process ends with it.
+                await trio.sleep_forever()
+            if extras and extras[0][2]:
+                [descriptor] = array.array("i", extras[0][2])
+                return trio.SocketStream(trio.socket.socket(fileno=descriptor))
+            logger.warning("an HTTP connection was refused: too many open files")
+
+    @override
+    async def aclose(self) -> None:
+        self._channel.close()
+        await trio.lowlevel.checkpoint()

@@ -1,0 +1,25 @@
+"""What a supervisor tells a worker at its start, in an environment variable."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+LINK_VARIABLE: Final = "CHRONOSDB_SUPERVISOR"
+
+
+class SupervisorLink(msgspec.Struct, frozen=True):
+    """How a worker and its supervisor share the machine's HTTP port."""
+
+    #: Signs the HTTP requests between the processes.
+    secret: str = ""
+    #: The machine's HTTP address, as configured. Empty if HTTP is off.
+    public: str = ""
+    #: The supervisor's own loopback HTTP address.
+    private: str = ""
+    #: The descriptor through which the worker receives connections to `public`.
+    channel: int = -1
+
+
+LINK_DECODER: Final = msgspec.json.Decoder(SupervisorLink)

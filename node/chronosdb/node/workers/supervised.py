@@ -1,0 +1,102 @@
+"""A worker's node, which also serves its share of the connections to the machine's HTTP port.
+
+A relay costs as much as serving a request, so a supervisor that relayed all of them would limit
+the machine to one core. It passes each connection to a worker instead. That worker asks the
+supervisor only for the pages that describe the whole machine.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+from typing_extensions import override
+
+from chronosdb.node.api.access import Credentials
+from chronosdb.node.app.node import Node, StartedNode
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.configuration.setting_kinds import Address
+from chronosdb.node.frontends.http import server
+from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send
+from chronosdb.node.frontends.http.guard import Guard
+from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
+from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.handover import ConnectionReceiver
+from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
+from chronosdb.node.workers.link import SupervisorLink
+from chronosdb.node.workers.proxy import TIMELINE, WorkerProxy
+from chronosdb.node.workers.ready_message import ReadyMessage
+
+
+class SupervisedNode:
+    """Runs a worker, with the same `run` and `stop` as a `Node`."""
+
+    def __init__(self, config: Config, link: SupervisorLink) -> None:
+        self._config = config
+        self._link = link
+        self._node = Node(config, supervisor_secret=link.secret.encode())
+
+    def stop(self) -> None:
+        """Begin a graceful stop."""
+        self._node.stop()
+
+    async def run(self, task_status: trio.TaskStatus[StartedNode]) -> None:
+        """Serve until stopped; see `Node.run`."""
+        node = self._node
+        async with trio.open_nursery() as nursery:
+            if self._link.public:
+                nursery.start_soon(
+                    partial(server.serve_accepted, output=node.output),
+                    self._pages(),
+                    ConnectionReceiver(self._link.channel),
+                    node.tls.acceptor,
+                    self._config.http_idle_timeout_ms,
+                )
+            await node.run(task_status)
+            nursery.cancel_scope.cancel()
+
+    def _pages(self) -> Endpoints:
+        tls = self._node.tls
+        pages = _MachinePages(self._link, tls.network(workers=True), self._node.application)
+        # What the API may serve depends on who can reach the machine's port, not the worker's own.
+        exposed = replace(self._config, http=Address(*split_address(self._link.public)))
+        pages.site = Guard(pages.route, exposed, tls.covers)
+        return pages
+
+
+@dataclass(frozen=True, slots=True)
+class _Supervisor:
+    """The supervisor, as the only destination of a `WorkerProxy`."""
+
+    serving: ReadyMessage
+    name: str = "supervisor"
+
+
+class _MachinePages(Endpoints):
+    def __init__(self, link: SupervisorLink, network: Network, application: App) -> None:
+        self._address = link.private
+        self._secret = link.secret.encode()
+        self._network = network
+        self._application = application
+        supervisor = _Supervisor(ReadyMessage("", link.private))
+        self._relay = WorkerProxy([supervisor], network, self._secret)
+
+    @override
+    async def respond(self, path: str, credentials: Credentials) -> Response:
+        if path == "/health":
+            return 200, TEXT, b"OK"
+        if path not in {"/ready", "/in-sync", "/metrics"}:
+            return self.unknown
+        headers = client_headers(credentials, self._secret)
+        # The supervisor itself waits `TIMEOUT_S` for a worker that does not respond.
+        status, body = await get(self._network, self._address, path, headers, 2 * TIMEOUT_S)
+        is_metrics = path == "/metrics" and status == 200
+        return status, CONTENT_TYPE if is_metrics else TEXT, body
+
+    async def route(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Serve a request to the API or the dashboard."""
+        app = self._relay if scope["path"] == TIMELINE else self._application
+        await app(scope, receive, send)
