@@ -77,17 +77,30 @@ def last_index(storage: Storage, directory: str) -> int:
         return journal.last_index
 
 
+def last_term(storage: Storage, directory: str) -> int:
+    """Return the latest Raft term that a stopped node has seen."""
+    store = Store.open(storage, directory)
+    store.journal.close()
+    return store.hard_state.term
+
+
 def install_view(
-    storage: Storage, directory: str, view: ClusterView, voters: Iterable[str]
+    storage: Storage,
+    directory: str,
+    view: ClusterView,
+    voters: Iterable[str],
+    *,
+    after_term: int = 0,
 ) -> None:
     """Atomically overwrite a stopped node's metadata with `view`, and set its Raft voters.
 
     The same call on several empty directories gives identical Raft logs, which can form a cluster.
+    So it does on used ones, if none is beyond the view's version and `after_term`.
     """
     store = Store.open(storage, directory)
     with closing(store.journal) as journal:
         index = max(view.version, journal.last_index) + _INDEX_GAP
-        term = store.hard_state.term + 1
+        term = max(store.hard_state.term, after_term) + 1
         older = Entry(_EMPTY_ENTRY, index - 1, term)
         newest = Entry(_EMPTY_ENTRY, index, term)
         # As in a new cluster, the first leader records the voters.

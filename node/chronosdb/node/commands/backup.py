@@ -216,7 +216,7 @@ def resume(app: App) -> None:
     "--data-dir",
     type=_EXISTING,
     required=True,
-    help="Data directory of the surviving node, which must be stopped.",
+    help="Data directory of the surviving machine, which must be stopped.",
 )
 @click.option(
     "--dry-run", is_flag=True, help="Change nothing; only report which data the recovery may lose."
@@ -224,7 +224,7 @@ def resume(app: App) -> None:
 @yes_option
 @pass_app
 def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> None:
-    """Turn a surviving node into a single-node cluster.
+    """Turn a surviving machine into a cluster of one.
 
     Use this only when a majority of the nodes is permanently lost. Data that only they held is
     lost, and they can never rejoin. The command reports what may be missing before it asks for
@@ -232,7 +232,7 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
     """
     env = Environment()
     with reported(data_dir), plan_recovery(env, data_dir) as plan:
-        node = plan.bootstrap_record.node_id
+        node = plan.name
         if app.json:
             app.output.json(_plan_json(plan))
         else:
@@ -250,8 +250,8 @@ def recover_cluster(app: App, data_dir: str, *, dry_run: bool, yes: bool) -> Non
 def _print_plan(app: App, plan: RecoveryPlan) -> None:
     app.output.key_values(
         [
-            ("cluster", plan.bootstrap_record.cluster_id),
-            ("survivor", plan.bootstrap_record.node_id),
+            ("cluster", plan.cluster_id),
+            ("survivor", plan.name),
             ("to be removed", ", ".join(plan.removed) or "none"),
             ("metadata", f"version {plan.view.version}: {_contents(plan.view)}"),
         ]
@@ -277,8 +277,8 @@ def _print_plan(app: App, plan: RecoveryPlan) -> None:
 
 def _plan_json(plan: RecoveryPlan) -> dict[str, Any]:
     return {
-        "cluster": plan.bootstrap_record.cluster_id,
-        "node": plan.bootstrap_record.node_id,
+        "cluster": plan.cluster_id,
+        "node": plan.name,
         "removed": plan.removed,
         "metadata_version": plan.view.version,
         "partitions": [
