@@ -118,9 +118,22 @@ class Operations:
             view = self._metadata.view
             if reassignment_plan.replica_count(view, node):
                 return reassignment_plan.replica_count(view, node)
-        await self._take_vote(view, node)
-        await self._metadata.submit(RemoveNode(node))
+        await self._remove_empty(view, node)
         return 0
+
+    async def _remove_empty(self, view: ClusterView, node: str) -> None:
+        """Remove a node that has no replicas. Begin again if the controller moves a vote meanwhile."""
+        while True:
+            try:
+                await self._take_vote(view, node)
+                await self._metadata.submit(RemoveNode(node))
+            except Conflict:
+                before = view
+                view = await self._metadata.read()
+                if view.voters_base == before.voters_base:
+                    raise
+            else:
+                return
 
     def departure_warning(self, name: str, *, is_removal: bool) -> str:
         """Say whose loss would stop something once a node or machine is drained or removed."""
