@@ -51,6 +51,10 @@ def site(request, tmp_path_factory):
     options = {
         "standalone": [[]],
         "workers": [["--workers", "2"]],
+        "machine": [
+            f"--workers 2 --workers-port 0 --node-id m1 --rack r1 --peer-listen {peers[0]}"
+            f" --initial-cluster m1={peers[0]}".split()
+        ],
         "cluster": [
             ["--node-id", f"n{n}", "--peer-listen", peer, "--initial-cluster", members]
             for n, peer in enumerate(peers)
@@ -636,3 +640,15 @@ def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
     page.keyboard.press("6")
     see(page, ": in sync")
     page.get_by_role("cell", name=re.compile(r"^\d+%$")).first.wait_for()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("site", ["machine"], indirect=True)
+def test_the_cluster_has_a_row_for_each_machine(page, site):
+    site.db.create_topic("spread", partitions=4)
+    log_in(page, "cluster")
+    row = page.get_by_role("row").filter(has_text="m1").first
+    row.wait_for()
+    cells = row.get_by_role("cell").all_inner_texts()
+    assert cells[:4] == ["m1", "alive", "2", "r1"]
+    assert cells[-1] == "4"

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from chronosdb.client import NodeStats
 from chronosdb.client.cli import cluster as commands
-from chronosdb.client.cli.cluster_files import Plan, node_file, parse_nodes
+from chronosdb.client.cli.cluster_files import Plan, PlannedNode, node_file, parse_nodes
 from chronosdb.client.cli.exits import Exit
 from chronosdb.node.configuration.config import Config, load_config
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
@@ -310,6 +310,10 @@ def test_transfer_rejects_non_voters_and_unknown_nodes(chronos, stub: RecordingC
             ["init", "n1=a:9001", "--out", "x", "--name", "my cluster"],
             "'my cluster' is not a valid name",
         ),
+        (["init", THREE, "--out", "x", "--racks", "a,b"], "one rack for each machine"),
+        (["init", THREE, "--out", "x", "--racks", "a,,c"], '"" is not a name'),
+        (["init", THREE, "--out", "x", "--workers", "65"], "neither a number from 1 to 64"),
+        (["init", "a=h:9001,b=h:9011", "--out", "x", "--workers", "auto"], "could both listen"),
         (["init", ",", "--out", "x"], "NODES is empty"),
         (
             ["init", ",".join(f"n{n}=a:{n}" for n in range(2, 10)), "--out", "x"],
@@ -373,8 +377,58 @@ def test_loopback_nodes_get_distinct_ports_and_directories(chronos, tmp_path: Pa
     assert not any(config.insecure_i_know for config in configs)
 
 
+def test_init_gives_each_machine_its_workers_and_rack(chronos, tmp_path: Path) -> None:
+    nodes = "n1=127.0.0.1:9001,n2=127.0.0.1:9011"
+    chronos("cluster init", nodes, "--out", tmp_path, "--workers", "4", "--racks", "a,b")
+    configs = [loaded(tmp_path / f"n{n}.toml") for n in (1, 2)]
+    assert [config.workers for config in configs] == [4, 4]
+    assert [config.rack for config in configs] == ["a", "b"]
+    assert [config.workers_port for config in configs] == [9100, 9110]
+
+
+MACHINES = ClusterState(
+    "blue",
+    "n1",
+    "n1.2",
+    [
+        node("n1", machine="n1", votes=False),
+        node("n1.2", machine="n1", peer_address="n1:9002", busy=0.9),
+        node("n2", machine="n2"),
+        node("n2.2", machine="n2", peer_address="n2:9002", votes=False, reached=False),
+    ],
+    partitions=6,
+    leaderless=0,
+    behind=0,
+    moving=0,
+)
+
+
+def test_status_has_a_row_for_each_machine(chronos, stub: RecordingClient) -> None:
+    stub.state = MACHINES
+    rows = [" ".join(line.split()) for line in chronos("cluster status").lines[-2:]]
+    assert rows == [
+        "n1 2 alive, Raft leader 120ms ago +3ms 4 12 90% n1:9000 n1:9001",
+        "n2 1 of 2 alive, voter 120ms ago +3ms 4 12 42% n2:9000 n2:9001",
+    ]
+
+
+def test_status_can_show_each_worker(chronos, stub: RecordingClient) -> None:
+    stub.state = MACHINES
+    rows = chronos("cluster status --nodes").lines[-4:]
+    assert [row.split()[0] for row in rows] == ["n1", "n1.2", "n2", "n2.2"]
+
+
+def test_a_new_machine_joins_through_the_first_worker_of_each(chronos, stub) -> None:
+    stub.state = MACHINES
+    lines = chronos("cluster add n3=10.0.0.3:9001 --workers auto").lines
+    assert 'join = "n1=n1:9001,n2=n2:9001"' in lines
+    assert 'workers = "auto"' in lines
+
+
 def test_example_configs_match_init_output() -> None:
-    plan = Plan("production", parse_nodes(THREE), "/etc/chronosdb", "/var/lib/chronosdb")
+    nodes = zip(parse_nodes(THREE), "abc", strict=True)
+    planned = tuple(PlannedNode(one.name, one.peer, f"zone-{zone}", "auto") for one, zone in nodes)
+    plan = Plan("production", planned, "/etc/chronosdb", "/var/lib/chronosdb")
     for one in plan.nodes:
         assert (CONFIGS / f"{one.name}.toml").read_text() == node_file(plan, one)
         assert loaded(CONFIGS / f"{one.name}.toml").data_dir == "/var/lib/chronosdb"

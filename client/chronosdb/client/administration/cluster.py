@@ -54,7 +54,7 @@ class ClusterAdmin:
         await self._cluster.call(m.AddNode(0, node, peer_address, rack, machine))
 
     async def drain(self, node: str, *, undo: bool = False) -> int:
-        """Start moving all replicas off a node, and return the number of moves left.
+        """Start moving all replicas off a machine or node, and return the number of moves left.
 
         With `undo`, let the node receive replicas again.
 
@@ -65,7 +65,7 @@ class ClusterAdmin:
         return self._moves_left(await self._cluster.call(m.DrainNode(0, node, bool(undo))))
 
     async def remove(self, node: str, *, force: bool = False) -> int:
-        """Drain a node and remove it permanently; return the number of replica moves left.
+        """Drain a machine or node and remove it for good; return the replica moves left.
 
         Call this repeatedly until it returns 0. Use `force` only for a node that will never return:
         data with no replica on another node is lost.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import EntryPoint
 from typing import Any, Final
@@ -15,8 +16,10 @@ from chronosdb.client.cli.cluster_files import (
     PlannedNode,
     joining_settings,
     parse_node,
+    parse_workers,
 )
 from chronosdb.client.cli.cluster_view import (
+    machines_of,
     moves,
     notices_json,
     problems_json,
@@ -69,6 +72,7 @@ cluster.add_command(upgrade)
 
 @cluster.command()
 @click.option("--topic", help="Also show the leaders and replicas of this topic.")
+@click.option("--nodes", is_flag=True, help="Show a row for each worker, instead of each machine.")
 @click.option("--check", is_flag=True, help="Exit with code 7 if there is any problem.")
 @click.option(
     "--ignore",
@@ -78,8 +82,10 @@ cluster.add_command(upgrade)
     help="Let --check pass despite this kind of problem, such as single_replica. Repeatable.",
 )
 @pass_app
-def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) -> None:
-    """Show the nodes, and every problem with its remedy.
+def status(
+    app: App, *, topic: str | None, nodes: bool, check: bool, ignore: tuple[str, ...]
+) -> None:
+    """Show the machines, and every problem with its remedy.
 
     This also works on a standalone node.
     """
@@ -96,7 +102,7 @@ def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) ->
 
     state, partitions, standalone = app.run(poll)
     if standalone is None:
-        show_cluster(app, state, partitions)
+        show_cluster(app, state, partitions, by_node=nodes)
     else:
         _show_standalone(app, standalone, state)
     show_problems(app, state)
@@ -107,13 +113,19 @@ def status(app: App, topic: str | None, check: bool, ignore: tuple[str, ...]) ->
 @cluster.command()
 @click.argument("node", metavar="NAME=HOST:PORT", callback=parsed_by(parse_node))
 @click.option(
-    "--rack", default="", help="The node's rack or zone. Replicas are spread across racks."
+    "--rack", default="", help="The machine's rack or zone. Replicas are spread across racks."
+)
+@click.option(
+    "--workers",
+    metavar="N|auto",
+    callback=parsed_by(parse_workers),
+    help="Processes on the machine; auto: one per CPU.  [default: 1]",
 )
 @pass_app
-def add(app: App, node: PlannedNode, rack: str) -> None:
-    """Add a node and print the settings to start it with.
+def add(app: App, node: PlannedNode, rack: str, workers: int | str | None) -> None:
+    """Add a machine and print the settings to start it with.
 
-    HOST:PORT is the new node's peer address. Once running, the node can be assigned new partitions.
+    HOST:PORT is its peer address. Once running, it adds its workers and can get new partitions.
     Run `chronos cluster rebalance` to move existing partitions to it.
     """
 
@@ -124,11 +136,13 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
     state = app.run(admit)
     peers = [
         (one.name, one.peer_address)
-        for one in state.nodes
-        if one.name != node.name and one.peer_address
+        for machine, (one, *_) in machines_of(state).items()
+        if machine != node.name and one.peer_address
     ]
     secure = app.credentials.uses_tls
-    settings = joining_settings(node, state.cluster_id, peers, secure=secure)
+    settings = joining_settings(
+        replace(node, workers=workers), state.cluster_id, peers, secure=secure
+    )
     if app.json:
         app.output.json({"node": node.name, "settings": settings})
         return
@@ -157,7 +171,7 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
 def drain(app: App, node: str, undo: bool, wait: bool) -> None:
     """Move all replicas off NODE, for maintenance.
 
-    The node remains a member of the cluster.
+    The name of a machine stands for all its workers. They remain members of the cluster.
     """
 
     async def work(db: Client) -> int:
@@ -181,7 +195,7 @@ def drain(app: App, node: str, undo: bool, wait: bool) -> None:
 def remove(app: App, node: str, force: bool, yes: bool, wait: bool) -> None:
     """Drain NODE and remove it permanently.
 
-    The node's name cannot be reused.
+    The name of a machine stands for all its workers. The name cannot be reused.
     """
     loss = " and lose all data that has no other replica" if force else ""
     confirm(f"Permanently remove node {node}{loss}?", yes=yes)

@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 
@@ -25,15 +26,20 @@ _SECRET_BYTES: Final = 32
 _NODES_MAX: Final = 7
 _PEER_PORT: Final = 9001
 _HTTP_PORT: Final = 8080
+_WORKERS_PORT: Final = 9100
+_WORKERS_MAX: Final = 64
 _NODE: Final = re.compile(NAME_PATTERN)
 
 
 @dataclass(frozen=True, slots=True)
 class PlannedNode:
-    """A node's name and peer address."""
+    """A machine's name and peer address, and its settings if they were given."""
 
     name: str
     peer: Address
+    rack: str = ""
+    #: A number, "auto", or None for the default of one process.
+    workers: int | str | None = None
 
     @property
     def client(self) -> Address:
@@ -56,6 +62,26 @@ class PlannedNode:
         if host != self.peer.host:
             settings |= {"peer_advertise": str(self.peer), "advertise": str(self.client)}
         return settings
+
+    @property
+    def worker_settings(self) -> dict[str, int | str]:
+        """The settings for workers. Their client ports shift with the peer port, as HTTP's does."""
+        if self.workers is None:
+            return {}
+        if self.peer.port == _PEER_PORT:
+            return {"workers": self.workers}
+        return {"workers": self.workers, "workers_port": self._workers_port}
+
+    @property
+    def _workers_port(self) -> int:
+        return _WORKERS_PORT + self.peer.port - _PEER_PORT
+
+    @property
+    def ports(self) -> set[int]:
+        """The peer and client ports of all its workers."""
+        count = _WORKERS_MAX if isinstance(self.workers, str) else self.workers or 1
+        clients = {self._workers_port + number for number in range(2, count + 1)}
+        return {self.client.port, *range(self.peer.port, self.peer.port + count), *clients}
 
     @property
     def listen_host(self) -> str:
@@ -146,6 +172,35 @@ def parse_node(text: str) -> PlannedNode:
     if not where.endswith(f":{address.port}") or address.port < 2:
         raise ValueError(f'"{text}" needs a peer port, such as {where}:{_PEER_PORT}')
     return PlannedNode(name, address)
+
+
+def parse_workers(text: str) -> int | str:
+    """Parse a number of workers or "auto", or raise ValueError."""
+    if text.lower() == "auto":
+        return "auto"
+    if not (re.fullmatch(r"[0-9]{1,2}", text) and 1 <= int(text) <= _WORKERS_MAX):
+        raise ValueError(f'"{text}" is neither a number from 1 to {_WORKERS_MAX} nor "auto"')
+    return int(text)
+
+
+def parse_racks(text: str) -> tuple[str, ...]:
+    """Parse a list of racks such as "a,b,c", or raise ValueError."""
+    racks = tuple(map(str.strip, text.split(",")))
+    for rack in racks:
+        if not _NODE.fullmatch(rack):
+            raise ValueError(f'"{rack}" is not a name: use only letters, digits, ".", "_" and "-"')
+    return racks
+
+
+def check_ports(nodes: Sequence[PlannedNode]) -> None:
+    """Raise InvalidArgument if the workers of two machines on one host would share a port."""
+    for one, other in combinations(nodes, 2):
+        if one.peer.host == other.peer.host and (shared := one.ports & other.ports):
+            raise InvalidArgument(
+                f"the workers of {one.name} and {other.name} could both listen on"
+                f" {one.peer.host} port {min(shared)}; give --workers a lower number, or space the"
+                " peer ports out, such as 9001, 9201 and 9401"
+            )
 
 
 def standalone_node(hosts: Sequence[str]) -> PlannedNode:
@@ -242,6 +297,12 @@ def node_file(plan: Plan, node: PlannedNode) -> str:
             "# Clients are not authenticated and traffic is not encrypted: use a private network.",
             "insecure_i_know = true",
         ]
+    if node.worker_settings:
+        lines += [
+            "",
+            "# The machine's processes. Each further one takes the next peer port, and a client port.",
+            *_toml(**node.worker_settings),
+        ]
     return "\n".join(lines) + "\n"
 
 
@@ -259,22 +320,23 @@ def _membership(plan: Plan, node: PlannedNode, peer: Mapping[str, str]) -> list[
         *_toml(**peer, cluster_secret_file=f"{plan.config_dir}/{SECRET_FILE}"),
         "",
         "# This node's rack or zone. Replicas of a partition are placed in different racks.",
-        *_toml(rack=""),
+        *_toml(rack=node.rack),
     ]
 
 
-def _toml(**settings: str) -> list[str]:
+def _toml(**settings: str | int) -> list[str]:
     return [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items()]
 
 
 def joining_settings(
     node: PlannedNode, cluster_id: str, peers: Sequence[tuple[str, str]], *, secure: bool
-) -> dict[str, str | bool]:
+) -> dict[str, str | int]:
     """Return the settings for a newly added node, except the paths of its directory and files."""
-    settings: dict[str, str | bool] = {
+    settings: dict[str, str | int] = {
         "node_id": node.name,
         "cluster_name": cluster_id,
         "join": ",".join(f"{name}={address}" for name, address in peers),
         **node.addresses(secure=secure),
+        **node.worker_settings,
     }
     return settings if secure or node.is_local else settings | {"insecure_i_know": True}

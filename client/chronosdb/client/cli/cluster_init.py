@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -13,7 +14,10 @@ from chronosdb.client.cli.cluster_files import (
     TOKEN_FILE,
     Plan,
     PlannedNode,
+    check_ports,
     parse_nodes,
+    parse_racks,
+    parse_workers,
     standalone_node,
     write_files,
 )
@@ -54,6 +58,18 @@ from chronosdb.common.arguments import check_name
     multiple=True,
     help="A further name or IP address by which clients connect, for all certificates. Repeatable.",
 )
+@click.option(
+    "--workers",
+    metavar="N|auto",
+    callback=parsed_by(parse_workers),
+    help="Processes on each machine; auto: one per CPU.  [default: 1]",
+)
+@click.option(
+    "--racks",
+    metavar="RACK,...",
+    callback=parsed_by(parse_racks),
+    help="Each machine's rack or zone, in the order of NODES.",
+)
 @pass_app
 def init(
     app: App,
@@ -65,10 +81,12 @@ def init(
     data_dir: str,
     secure: bool,
     hosts: tuple[str, ...],
+    workers: int | str | None,
+    racks: tuple[str, ...] | None,
 ) -> None:
     """Write config files and a secret for a new cluster.
 
-    NODES lists each node's name and peer address, such as
+    NODES lists each machine's name and peer address, such as
     n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. This command does not contact or start any
     node. With the peer port 9001, clients connect to 9000 and HTTP is on 8080; another peer port
     shifts both by as much.
@@ -81,7 +99,13 @@ def init(
         raise click.UsageError("--host needs --secure.")
     check_hosts(hosts)
     where = config_dir or str(out.resolve())
-    planned = nodes or (standalone_node(hosts),)
+    if racks and len(racks) != len(nodes or ()):
+        raise click.UsageError("--racks needs one rack for each machine in NODES.")
+    planned = tuple(
+        replace(node, workers=workers, rack=racks[index] if racks else "")
+        for index, node in enumerate(nodes or (standalone_node(hosts),))
+    )
+    check_ports(planned)
     plan = Plan(name, planned, where, data_dir or f"{where}/data", secure, standalone=not nodes)
     files = write_files(plan, out, security_files(plan, hosts) if secure else None)
     if app.json:

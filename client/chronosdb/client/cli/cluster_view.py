@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from msgspec.structs import replace
+
 from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
@@ -12,8 +14,10 @@ from chronosdb.client.cli.values import format_age, format_bytes, format_share, 
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
 
 
-def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | None) -> None:
-    """Print the cluster summary, its nodes and, if given, the partitions of a topic."""
+def show_cluster(
+    app: App, cluster: ClusterState, topic: list[PartitionState] | None, *, by_node: bool = False
+) -> None:
+    """Print the cluster summary, its machines or nodes and, if given, the partitions of a topic."""
     if app.json:
         app.output.json(_as_json(cluster, topic))
         return
@@ -39,7 +43,14 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
         "clients",
         "peers",
     )
-    app.output.table(columns, [_node(node, cluster.leader) for node in cluster.nodes])
+    machines = machines_of(cluster)
+    if by_node or not any(node.machine for node in cluster.nodes):
+        app.output.table(columns, [_node(node, cluster.leader) for node in cluster.nodes])
+    else:
+        app.output.table(
+            ("machine", "workers", *columns[1:]),
+            [_machine(name, nodes, cluster.leader) for name, nodes in machines.items()],
+        )
     if topic is not None:
         app.output.write("\n")
         rows = [
@@ -47,6 +58,18 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
             for one in topic
         ]
         app.output.table(("partition", "leader", "epoch", "replicas"), rows)
+
+
+def machines_of(cluster: ClusterState) -> dict[str, list[NodeState]]:
+    """Group the nodes by machine. A machine's first worker, on its lowest peer port, comes first."""
+    machines: dict[str, list[NodeState]] = {}
+    for node in sorted(cluster.nodes, key=lambda one: (one.machine_name, _peer_port(one))):
+        machines.setdefault(node.machine_name, []).append(node)
+    return machines
+
+
+def _peer_port(node: NodeState) -> int:
+    return int(node.peer_address.rpartition(":")[2] or 0)
 
 
 def show_problems(app: App, cluster: ClusterState) -> None:
@@ -129,6 +152,24 @@ def _node(node: NodeState, leader: str) -> tuple[object, ...]:
         node.address,
         node.peer_address,
     )
+
+
+def _machine(name: str, nodes: list[NodeState], leader: str) -> tuple[object, ...]:
+    """Return a machine's row: the sums of its workers' counts, and the worst of their readings."""
+    worst = replace(
+        nodes[0],
+        name=leader if any(node.name == leader for node in nodes) else nodes[0].name,
+        state=", ".join(sorted({node.state for node in nodes})),
+        votes=any(node.votes for node in nodes),
+        reached=any(node.reached for node in nodes),
+        silent_ms=max((one.silent_ms for one in nodes if one.silent_ms is not None), default=None),
+        led=sum(node.led for node in nodes),
+        copies=sum(node.copies for node in nodes),
+        busy=max((node.busy for node in nodes if node.busy is not None), default=None),
+    )
+    reached = sum(node.reached for node in nodes)
+    workers = str(reached) if reached == len(nodes) else f"{reached} of {len(nodes)}"
+    return (name, workers, *_node(worst, leader)[1:])
 
 
 def _replica(replica: CopyState) -> str:

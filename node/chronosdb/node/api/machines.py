@@ -18,11 +18,18 @@ class Machines:
         self._operations = operations
 
     async def add(self, name: str, peer_address: str, rack: str, machine: str) -> None:
-        """Admit a node, or record a machine's new peer address. Its other workers follow."""
+        """Admit a node, or update a machine's peer address and rack.
+
+        The address is that of the first worker. The supervisor updates those of the others.
+        """
         view = await self._metadata.read()
-        nodes = [] if name in view.nodes or machine else _nodes_of(view, name)
-        first = nodes[0].node if nodes else name
+        nodes = [] if machine else _nodes_of(view, name)
+        is_node = name in view.nodes and not view.nodes[name].has_left
+        first = nodes[0].node if nodes and not is_node else name
         await self._operations.add_node(first, peer_address, rack, machine)
+        for node in nodes:
+            if node.node != first and node.peer_address and rack not in {"", node.rack}:
+                await self._operations.add_node(node.node, node.peer_address, rack)
 
     async def drain(self, name: str) -> int:
         """Start moving a machine's replicas to other machines; return how many it still holds."""
@@ -76,4 +83,8 @@ class Machines:
 def _nodes_of(view: ClusterView, machine: str) -> list[NodeInfo]:
     """Return a machine's members, starting with its first worker, which has the lowest port."""
     nodes = [one for one in view.nodes.values() if one.machine_name == machine and not one.has_left]
-    return sorted(nodes, key=lambda node: int(node.peer_address.rpartition(":")[2] or 0))
+    return sorted(nodes, key=lambda node: (_peer_port(node), node.node))
+
+
+def _peer_port(node: NodeInfo) -> int:
+    return int(node.peer_address.rpartition(":")[2] or 0)

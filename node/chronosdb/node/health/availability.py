@@ -142,16 +142,13 @@ def single_points_of_failure(
 
 def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
     """Report nodes that are down, and differing time zone data or cron library versions."""
+    machines: dict[str, list[m.NodeState]] = {}
+    for node in nodes:
+        machines.setdefault(node.machine_name, []).append(node)
+    for name, members in machines.items():
+        yield from _machine_problems(name, members)
     calendars: dict[str, list[str]] = {}
     for node in nodes:
-        # Such as a drained worker that is no longer started.
-        is_retired = node.state == NodeState.DRAINING and not node.copies and not node.votes
-        if not node.reached and not is_retired:
-            message = f"node {node.name} does not respond; start it, or replace it"
-            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
-        elif node.state == NodeState.FENCED:
-            message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
-            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
         if node.calendar:
             calendars.setdefault(node.calendar, []).append(node.name)
     if len(calendars) > 1:
@@ -159,3 +156,24 @@ def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
         yield ProblemKind.CALENDAR_MISMATCH.problem(
             f"nodes may compute schedules differently ({found}); install the same releases on all"
         )
+
+
+def _machine_problems(name: str, nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+    """Report a machine's nodes that are down. If all of them are, that is one problem."""
+    missing = [node for node in nodes if not node.reached and not _is_retired(node)]
+    if missing and len(nodes) > 1 and not any(node.reached for node in nodes):
+        message = f"machine {name} does not respond; start it, or replace it"
+        yield ProblemKind.NODE_DOWN.problem(message, node=name)
+        return
+    for node in nodes:
+        if node in missing:
+            message = f"node {node.name} does not respond; start it, or replace it"
+            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+        elif node.state == NodeState.FENCED:
+            message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
+            yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+
+
+def _is_retired(node: m.NodeState) -> bool:
+    """Tell whether nothing depends on a node, such as a drained worker that is no longer started."""
+    return node.state == NodeState.DRAINING and not node.copies and not node.votes

@@ -1,4 +1,4 @@
-// The cluster's problems and nodes, and the replicas of one topic.
+// The cluster's problems, machines and nodes, and the replicas of one topic.
 
 import { get, path } from "./api.js";
 import { h } from "./dom.js";
@@ -43,6 +43,7 @@ export async function cluster(params) {
       "Under-replicated": number(state.behind),
       "Being reassigned": number(state.moving),
     }),
+    state.nodes.some((node) => node.machine) && card("Machines", null, machines(state.nodes)),
     card(
       "Nodes",
       null,
@@ -77,6 +78,44 @@ export async function cluster(params) {
         : empty("No topics", "A topic's replicas appear here."),
     ),
   ];
+}
+
+/** One row for each machine: the sums of its workers' counts, and the busiest one's share. */
+function machines(nodes) {
+  const rows = [...Map.groupBy(nodes, (node) => node.machine || node.name)].map(
+    ([name, workers]) => {
+      const known = (field) => workers.map((one) => one[field]).filter((value) => value !== null);
+      const sum = (field) => known(field).reduce((total, value) => total + value, 0);
+      return {
+        name,
+        workers,
+        rack: workers[0].rack,
+        busy: known("busy").length ? Math.max(...known("busy")) : null,
+        log_bytes: known("log_bytes").length ? sum("log_bytes") : null,
+        free_bytes: known("free_bytes").length ? Math.min(...known("free_bytes")) : null,
+        led: sum("led"),
+        copies: sum("copies"),
+      };
+    },
+  );
+  return table(rows, [
+    ["Machine", (row) => h("strong", {}, row.name)],
+    ["State", machineState],
+    ["Workers", (row) => number(row.workers.length), "number"],
+    ["Rack", (row) => row.rack || muted("–")],
+    ["Busiest", busy, "number"],
+    ["Logs", (row) => bytes(row.log_bytes), "number"],
+    ["Free disk", (row) => bytes(row.free_bytes), "number"],
+    counts("Leads", "led"),
+    counts("Replicas", "copies"),
+  ]);
+}
+
+function machineState({ workers }) {
+  const down = workers.filter((node) => !node.reached).length;
+  if (down === workers.length) return badge("down", "bad");
+  if (down) return badge(`${plural(down, "worker")} down`, "bad");
+  return nodeState(workers.find((node) => node.state !== "alive") ?? workers[0]);
 }
 
 const bytes = (count) => (count === null ? muted("–") : size(count));
