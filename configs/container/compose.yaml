@@ -1,4 +1,5 @@
-# Three nodes with TLS and authentication. docs/deployment.md shows how to create ./secrets.
+# Three machines with TLS and authentication. docs/deployment.md shows how to create ./secrets,
+# whose files put each machine in a zone of its own.
 name: chronosdb
 
 x-node: &node
@@ -12,8 +13,10 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   ulimits:
     nofile: 65536
-  # For `docker compose exec n1 chronos ...`.
   environment:
+    # Not "auto", because the three containers share this host's CPUs.
+    CHRONOS_WORKERS: "2"
+    # For `docker compose exec n1 chronos ...`.
     CHRONOS_TLS_CA: /run/secrets/ca.pem
     CHRONOS_TOKEN_FILE: /run/secrets/admin.token
   healthcheck:

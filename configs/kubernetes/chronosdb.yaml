@@ -1,4 +1,5 @@
-# Three nodes with TLS and authentication. docs/deployment.md shows how to create the Secret.
+# Three machines in three zones, with TLS and authentication. docs/deployment.md shows how to
+# create the Secret.
 apiVersion: v1
 kind: Service
 metadata:
@@ -61,6 +62,12 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       topologySpreadConstraints:
+        # Remove this constraint if your Kubernetes nodes have no zone label.
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: chronosdb}
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
           whenUnsatisfiable: DoNotSchedule
@@ -75,9 +82,19 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # One process for each requested CPU. "auto" would count all CPUs of the host.
+            - name: CHRONOS_WORKERS
+              valueFrom:
+                resourceFieldRef: {resource: requests.cpu, divisor: "1"}
+            # Kubernetes copies the zone from the host to the pod. A version that does not
+            # leaves this empty, and each pod is then a rack of its own.
+            - name: CHRONOS_RACK
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
             # For `kubectl exec chronosdb-0 -- chronos ...`.
             - {name: CHRONOS_TLS_CA, value: /etc/chronosdb/ca.pem}
             - {name: CHRONOS_TOKEN_FILE, value: /etc/chronosdb/admin.token}
+          # Worker N also listens on 9100 + N for clients, and on 9000 + N for peers.
           ports:
             - {name: client, containerPort: 9000}
             - {name: peer, containerPort: 9001}
@@ -97,10 +114,10 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          # No CPU limit: throttling makes events late.
+          # No CPU limit: throttling makes events late. Allow 1 to 2 GiB for each CPU.
           resources:
-            requests: {cpu: "1", memory: 1Gi}
-            limits: {memory: 2Gi}
+            requests: {cpu: "2", memory: 2Gi}
+            limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

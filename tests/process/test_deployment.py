@@ -66,6 +66,15 @@ def compose(secrets):
         )
 
 
+def value_of(variable, references):
+    match variable:
+        case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
+            return references[path]
+        case {"valueFrom": {"resourceFieldRef": {"resource": path}}}:
+            return references[path]
+    return variable["value"]
+
+
 def kubernetes(secrets):
     *_, stateful_set = yaml.safe_load_all(read("configs/kubernetes/chronosdb.yaml"))
     spec = stateful_set["spec"]
@@ -75,12 +84,18 @@ def kubernetes(secrets):
     probes = [value["httpGet"] for key, value in node.items() if key.endswith("Probe")]
     for n in range(spec["replicas"]):
         pod = f"{stateful_set['metadata']['name']}-{n}"
+        # What the kubelet resolves the references of the manifest to.
+        references = {
+            "metadata.name": pod,
+            "metadata.labels['topology.kubernetes.io/zone']": f"zone-{n}",
+            "requests.cpu": node["resources"]["requests"]["cpu"],
+        }
         yield Container(
             f"chronosdb.chronosdb.svc {pod}.{spec['serviceName']}.chronosdb.svc",
             ENTRYPOINT + [word.replace("$(POD_NAME)", pod) for word in node["args"]],
             {mounts["config"]: secrets},
             mounts["data"],
-            {variable["name"]: variable.get("value", pod) for variable in node["env"]},
+            {variable["name"]: value_of(variable, references) for variable in node["env"]},
             [https_probe(probe["path"], ports[probe["port"]]) for probe in probes],
         )
 
@@ -138,6 +153,11 @@ def test_a_deployment_keeps_its_events_when_a_node_is_killed(platform, tmp_path)
             words = [*started[-1][0], "chronos", "--server", server, *line.split()]
             return subprocess.check_output(words, text=True, **options)
 
+        if len(nodes) > 1:
+            members = json.loads(chronos("cluster status --json"))["nodes"]
+            assert len(members) == 6
+            assert len({(member["machine"], member["rack"]) for member in members}) == 3
+            assert len({member["rack"] for member in members}) == 3
         chronos("topic create t --partitions 3")
         chronos("publish t --file -", input='{"payload": "x", "after": "1h"}\n' * 30)
         inside, node, process = started[0]
