@@ -51,7 +51,7 @@ def in_thread(event, seconds: float):
 """
 
 
-async def _publish(db, mode, longest_s, ids, stop):
+async def keep_busy(db, mode, longest_s, ids, stop):
     """Keep a topic's workers busy, with a few jobs waiting."""
     random = Random(mode)
     while not stop.is_set():
@@ -82,7 +82,7 @@ async def _disturb(cluster, rounds, on_fault):
                         await trio.sleep(0.3)
 
 
-def _count(published, fleet):
+def count_outcomes(published, fleet):
     starts = Counter()
     surviving = Counter()
     lanes = defaultdict(list)
@@ -139,14 +139,14 @@ async def run_jobs(directory, size, rounds, longest_s, *, kills_workers=False):
             await worker.prints(" handles ", len(MODES))
         async with trio.open_nursery() as nursery:
             for mode in MODES:
-                nursery.start_soon(_publish, db, mode, longest_s, published, stop)
+                nursery.start_soon(keep_busy, db, mode, longest_s, published, stop)
             await _disturb(cluster, rounds, on_fault)
             stop.set()
         with trio.move_on_after(60 + 10 * longest_s):
             for mode in MODES:
                 while (await db.group(mode, "g")).lag:  # noqa: ASYNC110
                     await trio.sleep(0.5)
-        return _count(published, fleet)
+        return count_outcomes(published, fleet)
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})

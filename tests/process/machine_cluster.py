@@ -9,11 +9,12 @@ from pathlib import Path
 import trio
 
 from bench.host import free_ports
-from chronosdb.client import connect
-from tests.process.harness import NodeProcess, chronos
+from chronosdb.client import Event, connect
+from tests.process.harness import NodeProcess, chronos, now_ms
 
 #: The most workers that a machine of the tests can have.
 _SLOTS = 4
+EVENTS = 120
 
 
 class Machine(NodeProcess):
@@ -33,11 +34,13 @@ class Machine(NodeProcess):
             **settings,
         }
 
+    @property
+    def flags(self) -> tuple[str, ...]:
+        return tuple(f"--{key.replace('_', '-')}={value}" for key, value in self.settings.items())
+
     async def launch(self) -> None:
         await self.gone()
-        self.options = tuple(
-            f"--{key.replace('_', '-')}={value}" for key, value in self.settings.items()
-        )
+        self.options = self.flags
         await super().launch()
 
     async def restart(self, **settings: object) -> None:
@@ -86,12 +89,14 @@ class MachineCluster:
         self.machines[name] = Machine(self._directory, name, **(self._settings | settings))
         return self.machines[name]
 
-    async def found(self, *names: str, **settings: object) -> None:
-        """Start a new cluster."""
+    async def found(self, *names: str, racks: bool = False, **settings: object) -> None:
+        """Start a new cluster. With `racks`, each machine has a rack of its own."""
         machines = [self.plan(name, node_id=name, **settings) for name in names]
         founders = ",".join(f"{one.name}={one.peer_address}" for one in machines)
         for machine in machines:
             machine.settings["initial_cluster"] = founders
+            if racks:
+                machine.settings["rack"] = f"rack-{machine.name}"
         await self.start(*names)
 
     async def start(self, *names: str) -> None:
@@ -149,3 +154,19 @@ async def machine_cluster(directory: Path, **settings: object):
                 await machine.kill()
             for machine in cluster.machines.values():
                 await machine.gone()
+
+
+async def fill(cluster, **settings):
+    async with cluster.connect() as db:
+        await db.create_topic("t", 6, **settings)
+        due_ms = now_ms() + 3_600_000
+        events = [
+            Event(payload=b"x", message_id=f"e{n}", schedule_ts=due_ms) for n in range(EVENTS)
+        ]
+        await db.publish_many("t", events)
+
+
+async def assert_whole(cluster):
+    async with cluster.connect() as db:
+        ids = [event.message_id async for event in db.pending("t")]
+    assert sorted(ids) == sorted(f"e{n}" for n in range(EVENTS))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+import math
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -36,16 +37,33 @@ class Membership:
         self._config = config
         self._identity = identity
         self._connect = connect
+        self._checking = trio.Lock()
+        #: Why no worker may be added, and until when that answer is reused.
+        self._reason = ""
+        self._blocked_until_s = -math.inf
 
     async def wait_until_may_grow(self, on_wait: Callable[[], None]) -> None:
         """Wait until the machine may add a worker. Call `on_wait` if it may not do so at once."""
-        logged = ""
-        while self._identity.machine and (reason := await self._ask("check", self._obstacle)):
-            if reason != logged:
-                logger.warning("further workers will start when %s", reason)
-            logged = reason
+        while self._identity.machine and await self._must_wait():
             on_wait()
             await trio.sleep(_SLOW_POLL_S)
+
+    async def _must_wait(self) -> bool:
+        """Ask whether anything is in the way of a new worker. All that wait share one request."""
+        async with self._checking:
+            if trio.current_time() < self._blocked_until_s:
+                return True
+            reason = await self._ask("check", self._obstacle)
+            if reason:
+                self._blocked_until_s = trio.current_time() + _SLOW_POLL_S
+            if reason not in {"", self._reason}:
+                logger.warning("further workers will start when %s", reason)
+            self._reason = reason
+            return bool(reason)
+
+    async def finalize_if_alone(self, own: Collection[str]) -> None:
+        """Finalize an upgrade if the cluster has only the nodes `own`, as a standalone node does."""
+        await self._ask("finalize the upgrade", partial(self._finalize_if_alone, own))
 
     async def admit(self, number: int) -> str:
         """Add a worker that has no data, and return its name. A repeat returns the same name."""
@@ -97,13 +115,18 @@ class Membership:
         first = self._identity.first_name
         if any(node.name == first and node.state in _LEAVING for node in nodes):
             return "this machine is no longer drained"
-        if (await db.cluster.upgrade_status()).feature_level >= FeatureLevel.V5:
-            return ""
-        # There is no rolling upgrade to wait for, as on a standalone node.
-        if len(nodes) == 1 and self._config.finalize_upgrade_after_ms:
-            await db.cluster.finalize_upgrade()
+        if await self._finalize_if_alone([first], db) >= FeatureLevel.V5:
             return ""
         return "the upgrade is finalized: see `chronos cluster upgrade status`"
+
+    async def _finalize_if_alone(self, own: Collection[str], db: Client) -> int:
+        """Return the feature level, after raising it if there is no rolling upgrade to wait for."""
+        status = await db.cluster.upgrade_status()
+        is_alone = all(node.name in own for node in status.nodes)
+        is_due = status.finalize_after_ms and status.feature_level < FeatureLevel.V5
+        if is_alone and is_due:
+            status = await db.cluster.finalize_upgrade()
+        return status.feature_level
 
     async def _admit(self, number: int, db: Client) -> str:
         if not self._identity.machine:
@@ -130,7 +153,10 @@ class Membership:
         # Below feature level 5 a worker's machine cannot be recorded; it does that itself later.
         is_recorded = (await db.cluster.upgrade_status()).feature_level >= FeatureLevel.V5
         machine = self._identity.machine if is_recorded else ""
-        await db.cluster.add(name, self._address(number), rack=self._config.rack, machine=machine)
+        # The machine's rack may have been given only to `chronos cluster add`.
+        racks = {node.name: node.rack for node in (await db.cluster.status()).nodes}
+        rack = self._config.rack or racks.get(self._identity.first_name, "")
+        await db.cluster.add(name, self._address(number), rack=rack, machine=machine)
 
     def _address(self, number: int) -> str:
         return str(peer_address(self._config.peer_advertise or self._config.peer_listen, number))

@@ -50,7 +50,7 @@ class SupervisedNode:
             if self._link.public:
                 nursery.start_soon(
                     partial(server.serve_accepted, output=node.output),
-                    self._pages(),
+                    self.pages(),
                     ConnectionReceiver(self._link.channel),
                     node.tls.acceptor,
                     self._config.http_idle_timeout_ms,
@@ -58,7 +58,8 @@ class SupervisedNode:
             await node.run(task_status)
             nursery.cancel_scope.cancel()
 
-    def _pages(self) -> Endpoints:
+    def pages(self) -> Endpoints:
+        """Build the application for the connections to the machine's HTTP port."""
         tls = self._node.tls
         pages = _MachinePages(self._link, tls.network(workers=True), self._node.application)
         # What the API may serve depends on who can reach the machine's port, not the worker's own.

@@ -102,6 +102,9 @@ class WorkerSet:
         wanted = [slot for slot in slots if slot.number <= self._config.workers]
         for slot in wanted:
             await slot.started.wait()
+        if self._identity.machine and slots:
+            # Workers that were a standalone node cannot record their machine at an older level.
+            await self._membership.finalize_if_alone([one.name for one in self._processes])
         added = [slot.name for slot in wanted if slot.number > self._identity.workers]
         if added:
             await self._membership.wait_until_may_grow(lambda: None)
