@@ -6,6 +6,7 @@ import array
 import logging
 import socket
 import sys
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -16,6 +17,13 @@ logger = logging.getLogger(__name__)
 #: macOS can drop a socket whose sender closes it before the receiver has taken it.
 _IS_RELIABLE: Final = sys.platform != "darwin"
 _DESCRIPTOR_BYTES: Final = array.array("i").itemsize
+
+
+async def peek(connection: trio.SocketStream, size: int, timeout_s: float) -> bytes:
+    """Return up to `size` bytes that a client has sent, and leave them to be read; b"" if none."""
+    with trio.move_on_after(timeout_s), suppress(OSError):
+        return await connection.socket.recv(size, socket.MSG_PEEK)
+    return b""
 
 
 class ConnectionSender:

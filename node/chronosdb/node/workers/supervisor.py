@@ -6,6 +6,7 @@ exit, the workers exit too.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
@@ -26,6 +27,7 @@ from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment, address_in_errors
+from chronosdb.node.runtime.handover import peek
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.link import SupervisorLink
@@ -39,6 +41,9 @@ _REQUEST_S: Final = 15.0
 _LOCK: Final = "workers.lock"
 _SECRET_BYTES: Final = 32
 _ANY_PORT: Final = "127.0.0.1:0"
+_PROBE: Final = re.compile(rb"(GET|HEAD) /(health|ready|in-sync|metrics)[ ?]")
+_PEEK_BYTES: Final = 32
+_PEEK_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +133,14 @@ class Supervisor:
         [url] = await nursery.start(serve, with_forwarded_client(pages, self._secret), _ANY_PORT)
         return SupervisorLink(self._secret.decode(), str(config.http), url.removeprefix("http://"))
 
-    def _hand_over(self, connection: trio.SocketStream) -> bool:
-        """Pass a new HTTP connection to the next worker that can take it, if there is one."""
+    async def _hand_over(self, connection: trio.SocketStream) -> bool:
+        """Pass a new HTTP connection to the next worker that can take it, if there is one.
+
+        Probes stay here, so that a worker's crash cannot break one. With TLS they cannot be told
+        apart.
+        """
+        if _PROBE.match(await peek(connection, _PEEK_BYTES, _PEEK_S)):
+            return False
         for _ in self._processes:
             self._turn = (self._turn + 1) % len(self._processes)
             if self._processes[self._turn].hand_over(connection):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
@@ -49,7 +49,7 @@ _TLS_REQUIRED: Final = (
 
 #: Status, content type, body.
 Response: TypeAlias = tuple[int, str, bytes]
-HandOver: TypeAlias = Callable[[trio.SocketStream], bool]
+HandOver: TypeAlias = Callable[[trio.SocketStream], Awaitable[bool]]
 
 
 class Endpoints(ABC):
@@ -173,8 +173,6 @@ class _Connection(TCPServer):
     async def run(self) -> None:
         config = cast("_Config", self.config)
         stream = cast("trio.SocketStream", self.stream)
-        if config.hand_over is not None and config.hand_over(stream):
-            return
         if open_files.is_reserved(stream.socket.fileno(), monitoring=True):
             logger.warning("an HTTP connection was refused: too many open files")
             return
@@ -183,6 +181,8 @@ class _Connection(TCPServer):
             return
         config.connections += 1
         try:
+            if config.hand_over is not None and await config.hand_over(stream):
+                return
             await (super().run() if config.tls is None else self._run_with_tls(config.tls))
         except* Exception as errors:  # noqa: BLE001 - keep serving other clients
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
