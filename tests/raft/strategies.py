@@ -7,10 +7,13 @@ from hypothesis import strategies as st
 from chronosdb.raft import (
     AdmitNode,
     AdvanceSchedules,
+    AdvanceSplit,
     AlterPartitions,
+    BeginSplit,
     BumpEpochs,
     ChangeVoters,
     Command,
+    CommitSplit,
     CreateTopic,
     DeleteGroup,
     DeleteSchedule,
@@ -72,6 +75,23 @@ _settings = st.dictionaries(
 )
 
 
+def _splits():
+    return st.one_of(
+        st.builds(BeginSplit, _topics, st.integers(1, 2), st.integers(0, 8), st.just(1000)),
+        st.builds(
+            AdvanceSplit, _topics, st.integers(0, 9), st.sampled_from(["sealing", "failed", ""])
+        ),
+        st.builds(
+            CommitSplit,
+            _topics,
+            st.integers(0, 9),
+            *[st.lists(st.integers(0, 3), max_size=2).map(tuple)] * 4,
+            st.tuples(_nodes),
+            st.booleans(),
+        ),
+    )
+
+
 def commands() -> st.SearchStrategy[Command]:
     """Generate valid and invalid commands."""
     return st.one_of(
@@ -131,8 +151,8 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
         st.builds(RewindSchedules, _marks),
-        st.builds(ResumeRestore),
-        st.builds(Noop),
+        st.builds(ResumeRestore) | st.builds(Noop),
+        _splits(),
     )
 
 

@@ -357,6 +357,45 @@ class SwapWebhook:
 
 
 @dataclass(frozen=True, slots=True)
+class BeginSplit:
+    """Begin to split the topic with this `id` into `partitions`, unless that is under way."""
+
+    topic: str
+    id: int
+    partitions: int
+    max_pause_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class AdvanceSplit:
+    """Move a split to another phase, if it still has this `version`. A failure has a `reason`."""
+
+    topic: str
+    version: int
+    phase: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class CommitSplit:
+    """Give a topic its new partitions, if neither the split nor any partition has changed.
+
+    The tuples of numbers have one item per present partition: its version, and the end of its log.
+    """
+
+    topic: str
+    version: int
+    versions: tuple[int, ...]
+    lsns: tuple[int, ...]
+    offsets: tuple[int, ...]
+    positions: tuple[int, ...]
+    #: The nodes whose copies are complete. Only they are in sync in the new partitions.
+    ready: tuple[str, ...]
+    #: Whether all partitions need a new leader. A standalone node keeps leading them.
+    elects: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Noop:
     """A read barrier: once it is applied, the local metadata includes every earlier commit."""
 
@@ -392,8 +431,11 @@ NODE_COMMANDS = (
 )
 GroupCommand: TypeAlias = PutGroup | DeleteGroup | PutAssignment | UpdateGroup | PauseGroup
 GROUP_COMMANDS = (PutGroup, DeleteGroup, PutAssignment, UpdateGroup, PauseGroup)
+SplitCommand: TypeAlias = BeginSplit | AdvanceSplit | CommitSplit
+SPLIT_COMMANDS = (BeginSplit, AdvanceSplit, CommitSplit)
 Command: TypeAlias = (
     CreateTopic
+    | SplitCommand
     | DeleteTopic
     | SetReplication
     | UpdateTopic

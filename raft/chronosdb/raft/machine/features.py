@@ -39,6 +39,7 @@ LEVEL_SETTING: Final = "feature_level"
 
 #: Commands added after `BASE`.
 COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
+    **dict.fromkeys(commands.SPLIT_COMMANDS, FeatureLevel.V5),
     commands.PauseGroup: FeatureLevel.V2,
     commands.PutOwnedSchedule: FeatureLevel.V1,
     commands.RecordRuns: FeatureLevel.V2,

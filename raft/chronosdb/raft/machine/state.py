@@ -15,6 +15,7 @@ from chronosdb.raft.machine.accounts import Accounts
 from chronosdb.raft.machine.commands import (
     GROUP_COMMANDS,
     NODE_COMMANDS,
+    SPLIT_COMMANDS,
     AlterPartitions,
     BumpEpochs,
     ChangeVoters,
@@ -35,6 +36,7 @@ from chronosdb.raft.machine.commands import (
     ResumeRestore,
     ScheduleCommand,
     SetReplication,
+    SplitCommand,
     SwapAccount,
     SwapWebhook,
     UpdateTopic,
@@ -59,7 +61,7 @@ from chronosdb.raft.machine.settings import (
 )
 from chronosdb.raft.machine.sites import live_sites
 from chronosdb.raft.machine.topics import Topics, missing_topic
-from chronosdb.raft.machine.view import ClusterView
+from chronosdb.raft.machine.view import ClusterView, groups_of
 from chronosdb.raft.machine.voters import Voters, change_problem
 from chronosdb.raft.machine.webhooks import Webhooks
 
@@ -98,6 +100,7 @@ class ClusterState:
             DeleteTopic: self._delete_topic,
             SetReplication: lambda c: self._topics.set_replication(c, live_sites(self._nodes.view)),
             UpdateTopic: lambda c: self._topics.update(c, live_sites(self._nodes.view)),
+            **dict.fromkeys(SPLIT_COMMANDS, self._split_topic),
             **dict.fromkeys(GROUP_COMMANDS, self._change_groups),
             **dict.fromkeys(NODE_COMMANDS, self._change_nodes),
             ChangeVoters: self._change_voters,
@@ -208,6 +211,9 @@ class ClusterState:
             self._schedules.delete_of_topic(c.name)
             self._webhooks.delete_of(c.name)
         return result
+
+    def _split_topic(self, c: SplitCommand) -> Result:
+        return self._topics.split(c, self._index, groups_of(self._groups.view, c.topic))
 
     def _alter_partitions(self, c: AlterPartitions) -> Result:
         return self._topics.alter(c, self._index, self._nodes.may_hold, self._level)

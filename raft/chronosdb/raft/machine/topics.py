@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 
 from chronosdb.raft import limits
+from chronosdb.raft.machine import splits
 from chronosdb.raft.machine.balance import Replicas, Wanted, balanced
 from chronosdb.raft.machine.commands import (
     AlterPartitions,
@@ -18,6 +19,7 @@ from chronosdb.raft.machine.commands import (
     PartitionChange,
     PlanMoves,
     SetReplication,
+    SplitCommand,
     UpdateTopic,
 )
 from chronosdb.raft.machine.features import LEVEL_SETTING, FeatureLevel
@@ -36,7 +38,14 @@ from chronosdb.raft.machine.placement import evenly, place
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import TOPIC_SETTINGS, Settings, frozen, settings_problem
 from chronosdb.raft.machine.sites import Sites, count_machines, describe_size
-from chronosdb.raft.machine.view import NO_LEADER, TopicInfo
+from chronosdb.raft.machine.view import (
+    NO_LEADER,
+    GroupInfo,
+    PastSplit,
+    Split,
+    SplitPhase,
+    TopicInfo,
+)
 
 #: Former settings kept for each topic, besides the original ones.
 _RECENT_SETTINGS = 8
@@ -184,6 +193,19 @@ class Topics:
             self._put(replace(topic, settings=settings, former_settings=former))
         return Result(Status.OK, id=topic.id)
 
+    def split(self, c: SplitCommand, index: int, groups: Collection[GroupInfo]) -> Result:
+        """Apply a step of a split to a topic that has these `groups`."""
+        topic = self._topics.get(c.topic)
+        if topic is None:
+            return missing_topic(c.topic)
+        room = limits.PARTITIONS_MAX - self._partition_count
+        after = splits.applied(topic, c, index, groups, room)
+        if isinstance(after, Result):
+            return after
+        self._partition_count += after.partitions - topic.partitions
+        self._put(after)
+        return Result(Status.OK, id=topic.id)
+
     def alter(
         self, c: AlterPartitions, index: int, may_hold: Callable[[str], bool], level: int
     ) -> Result:
@@ -198,6 +220,8 @@ class Topics:
             by_topic[item.topic].append(item)
         for name, changes in by_topic.items():
             topic = changed(self._topics[name], changes, index)
+            if any(item.unclean for item in changes):  # The copies may hold the lost records.
+                topic = splits.failed(topic, "a partition had an unclean election", index)
             self._put(with_unclean_epochs(topic, changes) if level >= FeatureLevel.V4 else topic)
         return Result(Status.OK)
 
@@ -353,10 +377,21 @@ def _first(refusals: Iterable[Result | None]) -> Result | None:
 def _plain(t: TopicInfo) -> list[Any]:
     columns = [t.leaders, t.epochs, t.replicas, t.isrs, t.versions, t.targets]
     # Absent until they are used, so that the image is unchanged at lower feature levels.
-    optional = [list(map(dict, t.former_settings)), t.unclean_epochs]
+    split = t.split and [str(field) if field is t.split.phase else field for field in t.split]
+    optional = [
+        list(map(dict, t.former_settings)),
+        t.unclean_epochs,
+        list(map(list, t.past_splits)),
+        split,
+    ]
     while optional and not optional[-1]:
         optional.pop()
     return [t.name, t.id, dict(t.settings), t.created_ms, *columns, *optional]
+
+
+def _split_from_plain(plain: list[Any]) -> Split:
+    split = Split(*plain)
+    return split._replace(phase=SplitPhase(split.phase))
 
 
 def _from_plain(plain: list[Any]) -> TopicInfo:
@@ -378,4 +413,6 @@ def _from_plain(plain: list[Any]) -> TopicInfo:
         tuple(map(tuple, newer[0] if newer else ())),
         tuple(map(frozen, newer[1] if len(newer) > 1 else ())),
         tuple(newer[2] if len(newer) > 2 else ()),
+        tuple(PastSplit(*map(tuple, ends)) for ends in (newer[3] if len(newer) > 3 else ())),
+        _split_from_plain(newer[4]) if len(newer) > 4 else None,
     )

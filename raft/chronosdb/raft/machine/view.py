@@ -40,6 +40,48 @@ class NodeState(StrEnum):
     LEFT = "left"
 
 
+class SplitPhase(StrEnum):
+    """How far the split of a topic has come."""
+
+    #: Each replica copies its log for the new partitions. Clients notice nothing.
+    COPYING = "copying"
+    #: The leaders deliver nothing, and wait for the running jobs to end.
+    DRAINING = "draining"
+    #: The leaders stop writing, and the copies catch up.
+    SEALING = "sealing"
+    #: The split was given up or cancelled. The topic is as it was.
+    FAILED = "failed"
+
+
+class Split(NamedTuple):
+    """A split that is under way, or the last one if it failed. The fields are in snapshot order."""
+
+    #: The log index of its beginning.
+    id: int
+    #: The partition count that it leads to.
+    partitions: int
+    #: How long deliveries may wait for running jobs.
+    max_pause_ms: int
+    phase: SplitPhase
+    #: The log index of the last change of phase, which the next one must quote.
+    version: int
+    #: Why it failed.
+    reason: str = ""
+
+
+class PastSplit(NamedTuple):
+    """Where each log ended when a split forked it. The tuples have one item per former partition."""
+
+    lsns: tuple[int, ...]
+    offsets: tuple[int, ...]
+    positions: tuple[int, ...]
+
+    @property
+    def partitions(self) -> int:
+        """The partition count before the split."""
+        return len(self.lsns)
+
+
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
     """A topic's metadata. Tuples such as `leaders` and `epochs` have one item per partition."""
@@ -65,20 +107,35 @@ class TopicInfo:
     former_settings: tuple[Settings, ...] = ()
     #: The epoch of each partition's last unclean election, or 0; empty if there was none.
     unclean_epochs: tuple[int, ...] = ()
+    #: The completed splits, oldest first. This and `split` need feature level 5.
+    past_splits: tuple[PastSplit, ...] = ()
+    split: Split | None = None
 
     @property
     def partitions(self) -> int:
-        """The partition count, which never changes."""
+        """The partition count, which only a split changes."""
         return len(self.leaders)
+
+    @property
+    def running_split(self) -> Split | None:
+        """The split that is under way, if there is one."""
+        return None if self.split is None or self.split.phase is SplitPhase.FAILED else self.split
+
+    @property
+    def is_sealing(self) -> bool:
+        """Whether the partition count may change at any moment."""
+        return self.split is not None and self.split.phase is SplitPhase.SEALING
 
     def matches(self, partitions: int, settings: Settings) -> bool:
         """Return whether a create request with these parameters matches this topic.
 
         A setting's former values match too, so that a program that creates its topic at every start
-        keeps working after the topic is updated. Kafka's settings count only if the request has them.
+        keeps working after the topic is updated or split. Kafka's settings count only if the request
+        has them.
         """
         history = (self.settings, *self.former_settings)
-        return partitions == self.partitions and all(
+        counts = (self.partitions, *(split.partitions for split in self.past_splits))
+        return partitions in counts and all(
             any(settings.get(key) == known.get(key) for known in history)
             for key in {*settings, *(self.settings.keys() - KAFKA_SETTINGS.keys())}
         )

@@ -1,0 +1,71 @@
+"""The commands of a split."""
+
+from dataclasses import replace
+
+import pytest
+
+from chronosdb.raft import (
+    NO_LEADER,
+    AdvanceSplit,
+    BeginSplit,
+    CommitSplit,
+    PutClusterSettings,
+    PutGroup,
+    Status,
+)
+from tests.raft.test_partitions import Cluster
+from tests.raft.test_state import copied
+
+
+class Sealing(Cluster):
+    """The topic is about to be split into four partitions."""
+
+    def __init__(self):
+        super().__init__()
+        self.do(PutClusterSettings({"feature_level": 5}))
+        self.do(BeginSplit("t", self.topic.id, 4, 1000))
+        self.do(AdvanceSplit("t", self.topic.split.version, "sealing"))
+        ends = (90, 91), (20, 21), (10, 11)
+        versions = self.topic.split.version, self.topic.versions
+        self.commit = CommitSplit("t", *versions, *ends, ready=("n1", "n2"), elects=True)
+
+    @property
+    def topic(self):
+        return self.state.view.topics["t"]
+
+
+def test_only_complete_copies_are_in_sync_after_the_commit():
+    c = Sealing()
+    assert c.do(c.commit).status is Status.OK
+    assert c.topic.leaders == (NO_LEADER,) * 4
+    assert [sorted(isr) for isr in c.topic.isrs] == [["n1", "n2", "n3"]] * 2 + [["n1", "n2"]] * 2
+
+
+def test_a_change_of_leader_voids_the_commit():
+    c = Sealing()
+    c.alter(leader=c.current().replicas[1])
+    assert c.do(c.commit).status is Status.CONFLICT
+    assert c.topic.partitions == 2
+
+
+@pytest.mark.parametrize("phase", ["copying", "failed"])
+def test_an_attempt_that_has_ended_cannot_be_committed(phase):
+    c = Sealing()
+    c.do(AdvanceSplit("t", c.commit.version, phase))
+    assert c.do(c.commit).status is Status.CONFLICT
+    assert c.do(replace(c.commit, version=c.topic.split.version)).status is not Status.OK
+
+
+def test_a_kafka_group_that_came_meanwhile_ends_the_split():
+    c = Sealing()
+    c.do(PutGroup("t", "g", "kafka", {}))
+    c.do(c.commit)
+    assert c.topic.partitions == 2
+    assert "delete the Kafka group 'g'" in c.topic.split.reason
+
+
+def test_a_snapshot_keeps_past_and_running_splits():
+    c = Sealing()
+    c.do(c.commit)
+    c.do(BeginSplit("t", c.topic.id, 8, 1000))
+    assert copied(c.state).view.topics["t"] == c.topic
