@@ -140,6 +140,19 @@ class PendingSet:
         part._bitmap &= self._bitmap
         return part
 
+    def mask(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Return for each of `offsets` whether it is in the set."""
+        found = self.filter(offsets) if self else np.zeros(len(offsets), np.bool_)
+        return np.ones(len(offsets), np.bool_) if found is None else found
+
+    def count_between(self, start: int, stop: int) -> int:
+        """Count the offsets in `[start, stop)`."""
+        return self.count_below(stop) - self.count_below(start)
+
+    def to_array(self) -> NDArray[np.int64]:
+        """Return the offsets in ascending order."""
+        return _offsets_of(self._bitmap)
+
     def to_bytes(self) -> bytes:
         """Encode the set in the format given in the module docstring."""
         self._bitmap.run_optimize()

@@ -261,13 +261,16 @@ class Log(ReadableLog):
         self._write(segment, buffers, records, tail)
         return records
 
-    def copy(self, raw: bytes) -> list[Record]:
+    def copy(self, raw: bytes, *, is_scratch: bool = False) -> list[Record]:
         """Append encoded records, replicated from the leader, to the end of this log.
 
         Each record states how much of the log was durable when it was written. This log is synced
         that far first, or recovery could mistake a torn write for corruption. The new records are
         durable after the next `sync`. Because the leader has accepted them, they may use the
         emergency disk reserve, and one record may exceed the segment size.
+
+        `is_scratch` skips those syncs. The caller must then discard this log after a crash, unless it
+        has called `sync` since.
 
         Returns:
             The records written: all of them, or a prefix if the disk filled up.
@@ -284,7 +287,7 @@ class Log(ReadableLog):
         done = 0
         while done < len(records):
             try:
-                done = self._copy_piece(raw, records, done)
+                done = self._copy_piece(raw, records, done, is_scratch=is_scratch)
             except DiskFull:
                 if done == 0:
                     raise
@@ -712,19 +715,22 @@ class Log(ReadableLog):
                 with self._fail_stop:
                     segment.write([raw], len(raw))
 
-    def _copy_piece(self, raw: bytes, records: Sequence[Record], first: int) -> int:
+    def _copy_piece(
+        self, raw: bytes, records: Sequence[Record], first: int, *, is_scratch: bool
+    ) -> int:
         """Write as many records from index `first` as fit in one write; return the next index.
 
         Raises:
             DiskFull: nothing was written.
         """
         lsn = records[first].lsn
-        if records[first].synced_lsn > self._synced_lsn:
+        if records[first].synced_lsn > self._synced_lsn and not is_scratch:
             self.sync()
         capacity = self._writer().capacity
         if records[first].nbytes > capacity:
             capacity = max(records[first].nbytes, self.options.group_bytes_max)
-        end = next_piece(records, first, capacity, self._synced_lsn)
+        synced_lsn = records[-1].lsn if is_scratch else self._synced_lsn
+        end = next_piece(records, first, capacity, synced_lsn)
         nbytes = records[end - 1].next_lsn - lsn
         self._reserve(nbytes, emergency=True, seal=records[first].kind == SEAL_KIND)
         at = lsn - records[0].lsn
