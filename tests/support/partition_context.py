@@ -1,5 +1,6 @@
 """The context of a partition that is opened without a node around it."""
 
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
@@ -8,5 +9,9 @@ from chronosdb.raft import FeatureLevel
 
 def bare_context(_identity):
     return PartitionContext(
-        feature_level=lambda: FeatureLevel.BASE, created_ms=0, fork=Fork(), grace_rules=GraceRules()
+        ancestry=Ancestry(),
+        feature_level=lambda: FeatureLevel.BASE,
+        created_ms=0,
+        fork=Fork(),
+        grace_rules=GraceRules(),
     )

@@ -21,11 +21,13 @@ from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
 from chronosdb.wire.limits import (
+    DEFAULT_SPLIT_PAUSE_MS,
     MAX_CREDITS,
     MAX_DELAY_MS,
     MAX_NAME_CHARS,
     MAX_PARTITIONS_PER_TOPIC,
     MAX_REPLICATION,
+    MAX_SPLIT_PAUSE_MS,
     MAX_TIME_MS,
     MAX_URL_CHARS,
     MAX_WEBHOOK_CONCURRENCY,
@@ -372,3 +374,10 @@ def webhook_credentials(
     if secret is not None:
         secret_bytes(secret)
     return WebhookCredentials(None if headers is None else check_headers(headers), secret)
+
+
+def split_pause_ms(max_pause: Duration | None) -> int:
+    """Return how long a split may hold the deliveries. Raises InvalidArgument."""
+    if max_pause is None:
+        return DEFAULT_SPLIT_PAUSE_MS
+    return max(1, span_ms("max_pause", max_pause, MAX_SPLIT_PAUSE_MS))

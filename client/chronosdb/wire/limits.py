@@ -73,3 +73,6 @@ MAX_REPLICATION: Final = 7
 #: Times are signed 64-bit epoch milliseconds. The smallest i64 is reserved for "now".
 MIN_TIME_MS: Final = -(2**63) + 1
 MAX_TIME_MS: Final = 2**62
+#: The longest time for which a split may hold a topic's deliveries, and the default.
+MAX_SPLIT_PAUSE_MS: Final = 24 * 3600 * 1000
+DEFAULT_SPLIT_PAUSE_MS: Final = 60_000

@@ -13,6 +13,7 @@ import pytest
 from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.hiding import Hidden, hide
 from chronosdb.node.partition.stored.keep import Keep
 from chronosdb.node.partition.stored.log_time import Correction, clock_record
 from chronosdb.node.partition.stored.producer_records import Identity, Producer, Status
@@ -24,7 +25,7 @@ from chronosdb.node.partition.stored.records import (
     SettleReason,
 )
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.sched import Cursor
+from chronosdb.sched import Cursor, PendingSet
 from chronosdb.wal import Draft, KeyValue, Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import RELATIVE
@@ -83,6 +84,7 @@ def example_records() -> list[Draft]:
         producer_records.hold(b"p", [offset], second, 1),
         clock_record((Correction(9, 5),), second, 1),
         records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
+        *hide(Hidden(2, PendingSet(), PendingSet()), 100, second, 1),
         records.seal(second, 1),
     ]
 

@@ -62,6 +62,10 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
     offset: Millis
     topic: Millis = 0
 
+    def in_any_topic(self) -> ReplayPlace:
+        """Return this place without its topic's id, which a split changes."""
+        return ReplayPlace(self.until, self.at, self.offset)
+
 
 class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
     """Confirmation that a replay stream is open.

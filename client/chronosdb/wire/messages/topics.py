@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
+from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC, MAX_SPLIT_PAUSE_MS
 from chronosdb.wire.messages.base import Answer, Count, Message, Name, Request
 from chronosdb.wire.messages.connection import Done
 
@@ -57,6 +57,63 @@ class UpdateTopic(Request[TopicReply], frozen=True, array_like=True, tag=16):
     name: Name
     settings: dict[str, int]
     reset: list[str]
+
+
+class SplitStatus(Struct, frozen=True, array_like=True):
+    """How far the split of a topic has come.
+
+    `phase` is "planned" after a dry run; then "copying", "draining", "sealing" and "opening"; and
+    finally "done" or "failed". It is "none" for a topic that was never split. `partitions` is the
+    topic's present count, and `target` the count that the split leads to. The bytes are those of
+    all copies on all nodes. `detail` says what the split waits for, or why it failed.
+    """
+
+    topic: str
+    phase: str
+    partitions: int
+    target: int
+    copied_bytes: int
+    total_bytes: int
+    detail: str
+
+
+class SplitReply(Answer, frozen=True, array_like=True, tag=583):
+    """The response to a request about a split."""
+
+    split: SplitStatus
+
+
+class SplitTopic(Request[SplitReply], frozen=True, array_like=True, tag=580):
+    """Begin to multiply a topic's partitions, or with `dry_run` only check that it can be done.
+
+    Deliveries wait at most `max_pause_ms` for running jobs; the split is given up otherwise.
+    """
+
+    level = 5
+    feature = "splitting a topic"
+
+    name: Name
+    partitions: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    max_pause_ms: Annotated[int, Meta(ge=1, le=MAX_SPLIT_PAUSE_MS)]
+    dry_run: bool
+
+
+class DescribeSplit(Request[SplitReply], frozen=True, array_like=True, tag=581):
+    """Request the status of a topic's present or last split."""
+
+    level = 5
+    feature = "splitting a topic"
+
+    name: Name
+
+
+class CancelSplit(Request[SplitReply], frozen=True, array_like=True, tag=582):
+    """Give up a topic's split, unless it has been committed."""
+
+    level = 5
+    feature = "splitting a topic"
+
+    name: Name
 
 
 class DescribeTopic(Request[TopicReply], frozen=True, array_like=True, tag=11):

@@ -35,6 +35,7 @@ from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.schedules.schedules import Schedules
+from chronosdb.node.splitting.splits import Splits
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,7 @@ class Backend:
     puller: Puller
     pull_server: PullServer
     schedules: Schedules
+    splits: Splits
     stats: Stats
     timelines: Timelines
     histories: Histories

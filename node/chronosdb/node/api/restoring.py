@@ -45,17 +45,19 @@ class Restorer:
         history = leader.history()
         times = leader.times
         span = Span(times.to_log(request.since_ms), times.to_log(request.until_ms))
+        topic = self._broker.topic(request.topic)
+        after = request.after
+        if after is not None and topic.past_splits:
+            after = after.in_any_topic()  # The caller goes on to the new partitions.
         replay = m.Replay.without_stream(
             request.topic,
             request.partition,
             "cancelled",
             start=request.since_ms,
             end=request.until_ms,
-            place=request.after,
+            place=after,
         )
-        start = await leader.events.in_thread(
-            partial(first_place, history, replay, leader.id.topic_id)
-        )
+        start = await leader.events.in_thread(partial(first_place, history, replay, topic))
         result_id = None
         if isinstance(request, m.UndoCancel):
             result_id = cancel_results.bulk_result_id(request.cancel_id)

@@ -69,12 +69,11 @@ class Transactions:
         effects: Sequence[m.TopicEffects],
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
-        routed, dropped = await self._routed(leader, effects)
+        routed, dropped, targets = await self._routed(leader, effects)
 
         async def commit(fired: FiredEvents) -> CommitResult:
-            return await await_callback(
-                partial(leader.commit, Transaction(request_id, routed, inputs), fired)
-            )
+            submit = partial(leader.commit, Transaction(request_id, routed, inputs), fired)
+            return await await_callback(partial(self._broker.effect_gate.submit, targets, submit))
 
         own = None if isinstance(routed, ChronosError) else routed.get(leader.log_name)
         result = await self._superseder.write(leader, [] if own is None else [own], commit)
@@ -163,9 +162,11 @@ class Transactions:
         return encode_placement(await _in_time(done))
 
     async def _transact_here(self, leader: Partition, request: ForwardTransact) -> m.Committed:
-        effects, dropped = await self._routed(leader, request.effects)
+        effects, dropped, targets = await self._routed(leader, request.effects)
         commit = partial(leader.commit, Transaction(request.token, effects), FiredEvents())
-        result: CommitResult = await await_callback_in_time(commit)
+        result: CommitResult = await await_callback_in_time(
+            partial(self._broker.effect_gate.submit, targets, commit)
+        )
         if not isinstance(effects, ChronosError):
             with trio.move_on_after(_FLUSH_S):
                 await self._broker.relay.flush(leader, effects)
@@ -173,15 +174,15 @@ class Transactions:
 
     async def _routed(
         self, source: Partition, effects: Sequence[m.TopicEffects]
-    ) -> tuple[dict[m.LogName, Effects] | ChronosError, list[tuple[str, bytes]]]:
-        """Split effects by partition, and list the publishes that will be dropped.
+    ) -> tuple[dict[m.LogName, Effects] | ChronosError, list[tuple[str, bytes]], list[TopicInfo]]:
+        """Split effects by partition. Also list the publishes that will be dropped, and the topics.
 
         An error is returned, because a repeated commit ignores it.
         """
         try:
             checked = await self._broker.lookup(partial(self._checked, effects))
         except (NotFound, InvalidArgument) as error:
-            return error, []
+            return error, [], []
         routed: dict[m.LogName, Effects] = {}
         dropped: list[tuple[str, bytes]] = []
         for sent, (topic, plain) in zip(effects, checked, strict=True):
@@ -198,7 +199,7 @@ class Transactions:
             for index, cancels in (await self._locator.displaced(topic, some)).items():
                 own = routed.get(log := _log(topic, index))
                 routed[log] = cancels if own is None else Effects.joined([own, cancels])
-        return routed, dropped
+        return routed, dropped, [topic for topic, _ in checked]
 
     def _checked(self, all_effects: Sequence[m.TopicEffects]) -> list[tuple[TopicInfo, Effects]]:
         _check_size(all_effects)

@@ -61,6 +61,7 @@ from chronosdb.node.groups.pulling.puller import Puller
 from chronosdb.node.groups.pulling.server import PullServer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
+from chronosdb.node.health.hot_partition import hot_partition_notices
 from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
@@ -92,6 +93,8 @@ from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.timekeeper import TimeOptions
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
+from chronosdb.node.splitting.participant import Participant
+from chronosdb.node.splitting.splits import Splits
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
@@ -261,6 +264,9 @@ class Node:
         overview.add_check(partial(silent_member_notices, backend.consumers))
         overview.add_check(partial(paused_restore_notices, mode.metadata))
         partition_tasks = self._partition_tasks(mode, backend, opener, server)
+        splitting = Participant(
+            self._env, mode.metadata, broker, opener, mode.fanout, bytes_per_s=config.catch_up_bytes
+        )
         async with trio.open_nursery() as nursery:
             for task in (self.service.run, *partition_tasks, backend.coordinator.run):
                 nursery.start_soon(task)
@@ -276,6 +282,8 @@ class Node:
             await mode.start_heartbeats()
             await self._track_clock(nursery)
             nursery.start_soon(scheduler.run)
+            nursery.start_soon(splitting.run)
+            nursery.start_soon(backend.splits.run)
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
             nursery.start_soon(_run_server, server, self.tls.wrap(listeners, TLS_REQUIRED), ended)
@@ -317,6 +325,7 @@ class Node:
     ) -> None:
         overview.busy = load.busy
         overview.add_check(partial(late_node, load.lateness, load.busy))
+        overview.add_check(partial(hot_partition_notices, broker.open_partitions, load.busy))
         overview.add_check(partial(look_ahead_problems, broker))
         overview.add_check(partial(clock_notices, self._env.clock))
         if (files := self.tls.files) is not None:
@@ -467,6 +476,7 @@ class Node:
             puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
+            splits=Splits(metadata, broker, fanout),
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),

@@ -74,6 +74,8 @@ async def take_cut(source: BackupSource) -> Cut | None:
     created = after.topics.keys() - view.topics.keys()
     if any(name.removesuffix(SUFFIX) in view.topics for name in created):
         return None  # The first dead letters of a topic may be settled in the cut.
+    if any(after.topics[name].partitions != one.partitions for name, one in view.topics.items()):
+        return None  # After a split, the former partitions hide half of their events.
     if relaying and created:
         return None  # The cut may hold a transaction with effects on a new topic.
     if not all(log in ranges for log in logs):

@@ -31,7 +31,13 @@ def reassign(
         )
         leaders = tuple(holders[0] for holders in replicas)
         return replace(
-            topic, leaders=leaders, epochs=epochs, replicas=replicas, isrs=replicas, targets=()
+            topic,
+            leaders=leaders,
+            epochs=epochs,
+            replicas=replicas,
+            isrs=replicas,
+            targets=(),
+            split=None,
         )
 
     return replace(

@@ -12,6 +12,7 @@ import trio
 
 from chronosdb.common.retention import window_warning
 from chronosdb.node.broker.dead_letters import DeadLetterPublisher
+from chronosdb.node.broker.effect_gate import EffectGate
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.broker.relay import Relay
@@ -34,7 +35,8 @@ from chronosdb.node.controller.topic_updates import (
 )
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.partition.partition import Partition, options_for, policy_for
+from chronosdb.node.partition.partition import Partition, options_for, policy_for, retention_for
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
@@ -51,7 +53,7 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
-from chronosdb.wal import DiskFull
+from chronosdb.wal import DiskFull, Log
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
 
@@ -89,6 +91,7 @@ class Broker:
         self.router = Router(self, metadata, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = Relay(self, self.router)
+        self.effect_gate = EffectGate(metadata)
         self._cursors = CursorBudget(self._defaults.cursor_bytes)
         self._stopping = False
         opener.on_dead_letters = self._dead_letters.post
@@ -152,20 +155,38 @@ class Broker:
         """
         info = self.topic(topic)
         if expected_count and expected_count != info.partitions:
-            # The client routed with the count of a deleted topic of the same name.
+            # The client routed with the count from before a split, or of a deleted topic.
+            was_split = any(split.partitions == expected_count for split in info.past_splits)
             raise NotFound(
                 f"topic {topic!r} has {info.partitions} partitions, not {expected_count};"
                 " refresh its metadata and retry",
-                details={"partitions": info.partitions},
+                details={"partitions": info.partitions}
+                | ({"was_split": True} if was_split else {}),
             )
         partition = self._partition_manager.leading(info, index)
-        if partition is not None:
+        if partition is not None and partition.ancestry.partitions == info.partitions:
             return partition
+        if partition is not None or (info.is_sealing and index >= info.partitions):
+            raise Overloaded(f"topic {topic!r} is being split; try again", details={"leader": ""})
         if index < info.partitions:
             raise self._partition_manager.not_leader_error(info, index)
         raise NotFound(
             f"topic {topic!r} has {info.partitions} partitions; there is no partition {index}"
         )
+
+    def committed(self, info: TopicInfo, index: int) -> tuple[Log, int] | None:
+        """Return this node's log of a partition and the end of its committed records, if it is open."""
+        return self._partition_manager.committed(info, index)
+
+    def leading(self, info: TopicInfo, index: int) -> Partition | None:
+        """Return a partition if this node leads and serves it."""
+        return self._partition_manager.leading(info, index)
+
+    async def reopen_after_split(self, name: str) -> None:
+        """Let a topic's partitions serve again after its split has been committed."""
+        async with self._changing.exclusive(name):
+            if (info := self._metadata.view.topics.get(name)) is not None:
+                await self._partition_manager.split(info)
 
     def following(self, topic: str, index: int) -> FollowerReads | None:
         """Return read access to a partition that this node follows, or None. Raises NotFound."""
@@ -438,6 +459,10 @@ class Broker:
     def retry_policy(self, topic: str) -> RetryPolicy:
         """Return the retry policy for a topic's deliveries."""
         return policy_for(self._defaults.retry, topic, self.topic(topic).settings)
+
+    def retention(self, topic: str) -> RetentionLimits:
+        """Return a topic's retention limits, or raise NotFound."""
+        return retention_for(self._defaults.retention, topic, self.topic(topic).settings)
 
     def dedup_window_ms(self, topic: str) -> int:
         """Return how long a topic remembers ids and stored results, or raise NotFound."""

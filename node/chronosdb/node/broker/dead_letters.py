@@ -280,5 +280,6 @@ def _copy(
 
 def letter_id(source: Partition, group: str, since_ms: int, position: int) -> bytes:
     """Return the id that an event gets when it becomes a dead letter of a group."""
-    origin = source.id.topic_id, source.id.partition, group, since_ms, position
+    partition = source.ancestry.fired_in(source.id.partition, position)
+    origin = source.id.topic_id, partition, group, since_ms, position
     return b"dlq-" + hashlib.blake2b(repr(origin).encode(), digest_size=16).hexdigest().encode()

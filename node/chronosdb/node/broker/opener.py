@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from chronosdb.node.broker.counters import NodeCounters
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.division import Division
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
 from chronosdb.node.partition.partition_id import PartitionId
@@ -50,7 +51,7 @@ class PartitionOpener:
         self, env: Environment, data_dir: DataDir, views: KeyValue, defaults: PartitionDefaults
     ) -> None:
         self._env = env
-        self._data_dir = data_dir
+        self.data_dir = data_dir
         self.views = views
         self._reads = ReadResources(defaults.cache_bytes)
         self._timer_memory = TimerMemory(
@@ -59,6 +60,8 @@ class PartitionOpener:
         self.node_counters = NodeCounters()
         self.loop = CommitLoop(env, self.node_counters.disk)
         self.defaults = defaults
+        #: See `OpenPartition.divisions`.
+        self.divisions: dict[tuple[bytes, int], Division] = {}
         #: Called with deliveries that exhausted their attempts. Set before opening a partition.
         self.on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
         #: Returns a partition's context. Set before opening a partition.
@@ -71,7 +74,7 @@ class PartitionOpener:
             env=self._env,
             loop=self.loop,
             identity=identity,
-            directory=self._data_dir.partition(identity.directory),
+            directory=self.data_dir.partition(identity.directory),
             views=self.views,
             reads=self._reads,
             log_options=self.defaults.log,
@@ -81,6 +84,7 @@ class PartitionOpener:
             counters=self.node_counters.join(identity),
             retention=retention_for(self.defaults.retention, info.name, info.settings),
             timer_memory=self._timer_memory,
+            divisions=self.divisions,
         )
 
     def reconfigure(self, plan: OpenPartition, info: TopicInfo) -> None:
@@ -95,12 +99,17 @@ class PartitionOpener:
             DiskFull: there is too little space for the partition's first write.
         """
         log = self.defaults.log
-        free = self._env.disk.free_bytes(self._data_dir.partitions)
+        free = self._env.disk.free_bytes(self.data_dir.partitions)
         if free < log.disk_floor_bytes + log.allocate_min_bytes:
             raise DiskFull(
                 f"cannot create a new partition: the data disk has only {free} bytes free;"
                 " delete unused topics or enlarge the disk"
             )
+
+    def spare_bytes(self) -> int:
+        """Return the free disk space beyond the reserve. Does blocking I/O."""
+        free = self._env.disk.free_bytes(self.data_dir.partitions)
+        return max(0, free - self.defaults.log.disk_reserve_bytes)
 
     def used(self, cluster: ClusterView, synced: Container[bytes]) -> list[tuple[TopicInfo, int]]:
         """Return the partitions that have any data on this node's disk. Does blocking I/O.
@@ -108,7 +117,7 @@ class PartitionOpener:
         A partition counts even if only its views remain, or its log's id is among the `synced`.
         Opening such a partition then reports that its log is missing.
         """
-        folders = set(self._env.disk.listdir(self._data_dir.partitions))
+        folders = set(self._env.disk.listdir(self.data_dir.partitions))
         every = (
             (PartitionId(topic.name, topic.id, index), topic)
             for topic in cluster.topics.values()
@@ -125,7 +134,7 @@ class PartitionOpener:
     async def remove(self, identity: PartitionId) -> None:
         """Delete a partition that is not open."""
         await self._env.threads.run(
-            remove_partition, self._env.disk, self._data_dir, self.views, identity
+            remove_partition, self._env.disk, self.data_dir, self.views, identity
         )
         self._timer_memory.leave(identity.directory)
         self._timer_memory.dedup.release(identity.log_id)
@@ -133,4 +142,4 @@ class PartitionOpener:
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:
         """Delete the data of partitions that were deleted or reassigned. Does blocking I/O."""
-        remove_orphans(self._env.disk, self._data_dir, self.views, cluster, node_id)
+        remove_orphans(self._env.disk, self.data_dir, self.views, cluster, node_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from chronosdb.node.broker.lineage import last_fork
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.partition_id import PartitionId
@@ -19,4 +20,5 @@ def partition_context(
         created_ms=0 if topic is None else topic.created_ms,
         fork=last_fork(metadata.view, identity),
         grace_rules=grace_rules,
+        ancestry=Ancestry.of(topic) if topic and topic.id == identity.topic_id else Ancestry(),
     )

@@ -9,16 +9,24 @@ from typing import Protocol
 import trio
 
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.leader import no_hook
 from chronosdb.raft import TopicInfo
+from chronosdb.wal import Log
 from chronosdb.wire.errors import ChronosError
+
+
+async def _nothing(_identity: PartitionId) -> None:
+    pass
 
 
 @dataclass(slots=True)
 class PartitionHooks:
     """Callbacks for partition lifecycle events. Set them before `PartitionManager.run`."""
 
+    #: Awaited before a replica's log is opened, which a split may still be copying.
+    before_open: Callable[[PartitionId], Awaitable[None]] = _nothing
     #: A partition was opened here; it commits nothing before this returns.
     on_opened: Callable[[Partition], Awaitable[None]] = no_hook
     #: This node became the partition's leader.
@@ -48,6 +56,10 @@ class PartitionManager(Protocol):
 
     def following(self, info: TopicInfo, index: int, /) -> FollowerReads | None:
         """Return read access to the partition if this node is one of its followers."""
+        ...
+
+    def committed(self, info: TopicInfo, index: int, /) -> tuple[Log, int] | None:
+        """Return this node's log of a partition and the end of its committed records, if it is open."""
         ...
 
     def followers(self, info: TopicInfo, index: int, /) -> list[str]:
@@ -91,6 +103,10 @@ class PartitionManager(Protocol):
         Raises:
             Overloaded: the wait timed out.
         """
+        ...
+
+    async def split(self, info: TopicInfo) -> None:
+        """Handle a completed split: reopen the topic's partitions, unless elections do that."""
         ...
 
     async def deleted(self, info: TopicInfo) -> None:

@@ -29,6 +29,7 @@ from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
+from chronosdb.wal import Log
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -127,6 +128,11 @@ class ReplicatedPartitions(PartitionManager):
         return None if state is None else self._replica_manager.following(state.identity)
 
     @override
+    def committed(self, info: TopicInfo, index: int) -> tuple[Log, int] | None:
+        state = self._states.get((info.id, index))
+        return None if state is None else self._replica_manager.committed(state.identity)
+
+    @override
     def followers(self, info: TopicInfo, index: int) -> list[str]:
         nodes = [node for node in info.isrs[index] if node != info.leaders[index]]
         self._env.random.shuffle(nodes)
@@ -172,6 +178,10 @@ class ReplicatedPartitions(PartitionManager):
     @override
     async def created(self, info: TopicInfo) -> None:
         await self._readiness.wait(info.name)
+
+    @override
+    async def split(self, info: TopicInfo) -> None:
+        pass
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
@@ -291,6 +301,7 @@ class ReplicatedPartitions(PartitionManager):
         info = state.desired
         if info is None or self._stopping.is_set():
             return  # The replica became unnecessary while it waited for the limiter.
+        await self.hooks.before_open(state.identity)
         assignment = assignment_of(info, state.identity.partition)
         state.plan = self._opener.opening(state.identity, info)
         await self._replica_manager.hold(state.identity, assignment, state.plan)
@@ -313,7 +324,8 @@ def assignment_of(info: TopicInfo, partition: int) -> Assignment:
 def _is_changed(before: TopicInfo, info: TopicInfo, partition: int) -> bool:
     """Return whether a partition's assignment or settings differ between two topic versions."""
     return (
-        before.versions[partition] != info.versions[partition]
+        partition >= before.partitions
+        or before.versions[partition] != info.versions[partition]
         or before.target(partition) != info.target(partition)
         or before.settings != info.settings
     )

@@ -197,15 +197,16 @@ class Router:
         except NotLeader:
             return None
 
-    async def publish(self, topic: str, index: int, batch: EventBatch) -> None:
+    async def publish(self, topic: str, index: int, batch: EventBatch, partitions: int = 0) -> None:
         """Publish events that the node itself creates, such as dead letters.
 
         Waits for at least a quorum of replicas, even if the topic's `acks` setting asks for less.
+        `partitions` is the count with which `index` was chosen, or 0 if that need not be checked.
 
         Raises:
             ChronosError: the batch may or may not have been stored.
         """
-        await self.call(m.Publish(f.NO_REQUEST, topic, index, batch.blob))
+        await self.call(m.Publish(f.NO_REQUEST, topic, index, batch.blob, partitions=partitions))
 
     def publish_here(
         self, partition: Partition, batch: EventBatch, outcome: PublishOutcome
@@ -225,13 +226,15 @@ class Router:
         """
         return await await_callback_in_time(partial(self.publish_here, partition, batch))
 
-    async def change(self, topic: str, index: int, message_id: bytes, due_ms: int | None) -> Change:
-        """Reschedule an event, or cancel it if `due_ms` is None.
+    async def change(
+        self, topic: str, index: int, message_id: bytes, due_ms: int | None, partitions: int = 0
+    ) -> Change:
+        """Reschedule an event, or cancel it if `due_ms` is None. See `publish` for `partitions`.
 
         Raises:
             ChronosError: the change may or may not have been applied.
         """
-        request = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms)
+        request = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms, partitions)
         return cast("Change", (await self.call(request, INTERNAL)).outcome)
 
     def _remote_leader(self, topic: str, index: int) -> str:

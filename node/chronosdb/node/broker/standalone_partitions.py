@@ -18,11 +18,14 @@ from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica, append_synced
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.replication.applier import Applier
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
-from chronosdb.wal import DiskFull, LogCorrupt
+from chronosdb.wal import DiskFull, Log, LogCorrupt
 from chronosdb.wire.errors import ChronosError, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -33,6 +36,7 @@ _CONCURRENT_OPENS: Final = 4
 _WIDE_PARTITIONS: Final = 16
 _OPEN_AHEAD_S: Final = 2.0
 _OPEN_AHEAD_MAX: Final = 2048
+_SPACE_POLL_S: Final = 1.0
 
 
 class StandalonePartitions(PartitionManager):
@@ -97,6 +101,11 @@ class StandalonePartitions(PartitionManager):
         return None
 
     @override
+    def committed(self, info: TopicInfo, index: int, /) -> tuple[Log, int] | None:
+        partition = self.leading(info, index)
+        return None if partition is None else (partition.history().log, partition.applied_lsn)
+
+    @override
     def followers(self, _info: TopicInfo, _index: int, /) -> list[str]:
         return []
 
@@ -142,6 +151,27 @@ class StandalonePartitions(PartitionManager):
                 await self.ensure_open(info, [index])
 
     @override
+    async def split(self, info: TopicInfo) -> None:
+        """Close the sealed partitions, and open all of the topic's, as a change of leader would."""
+        assert self._nursery is not None
+        error = Overloaded(f"topic {info.name!r} has just been split; try again")
+        keys = [(info.id, index) for index in range(info.partitions)]
+        sealed = [
+            self._partitions.pop(key)
+            for key in keys
+            if key in self._partitions and self._partitions[key].ancestry != Ancestry.of(info)
+        ]
+        for partition in sealed:
+            self.hooks.on_deposed(partition)
+            partition.depose(error)
+        self.hooks.on_leaders_changed(frozenset({info.name}))
+        for partition in sealed:
+            await partition.closed.wait()
+        async with trio.open_nursery() as opening:
+            for index in () if self._stopping.is_set() else self.unopened(info):
+                opening.start_soon(self._nursery.start, self._serve, info, index)
+
+    @override
     async def deleted(self, info: TopicInfo) -> None:
         for index in range(info.partitions):
             partition = self._partitions.pop((info.id, index), None)
@@ -155,6 +185,7 @@ class StandalonePartitions(PartitionManager):
     async def _serve(self, info: TopicInfo, index: int, task_status: trio.TaskStatus[None]) -> None:
         """Open a partition, signal that it is ready, and run it until it is stopped."""
         identity = PartitionId(info.name, info.id, index)
+        await self.hooks.before_open(identity)
         async with self._opening:
             plan = self._opener.opening(identity, info)
             synced = self._guard.synced(identity)
@@ -165,6 +196,7 @@ class StandalonePartitions(PartitionManager):
                 raise
             replica.log.on_synced = lambda lsn, _epoch: synced.set(lsn)
             await self._env.threads.run(synced.set, replica.log.end_lsn)
+            await self._finish_split(plan, replica)
             partition = plan.serve(replica, None, may_send=lambda: True)
         await self.hooks.on_opened(partition)
         began = trio.Event()
@@ -177,3 +209,18 @@ class StandalonePartitions(PartitionManager):
             if self._stopping.is_set():
                 partition.stop()
             task_status.started()
+
+    async def _finish_split(self, plan: OpenPartition, replica: OpenReplica) -> None:
+        """Hide the events that a split has moved to other partitions, unless that is done."""
+        ancestry = plan.context(plan.identity).ancestry
+        run = self._env.threads.run
+        while ancestry.splits and (drafts := await run(plan.hiding, replica, ancestry)):
+            try:
+                await run(append_synced, replica.log, drafts)
+            except DiskFull as error:
+                logger.warning(
+                    "cannot finish the split of topic %s: %s", plan.identity.topic, error
+                )
+                await trio.sleep(_SPACE_POLL_S)
+                await run(replica.log.sync)
+            await Applier(self._env.threads, replica).apply_up_to(replica.log.end_lsn)

@@ -47,6 +47,10 @@ class CursorBudget:
 
     def check(self, view: ClusterView, topic: str) -> None:
         """Raise InvalidArgument if one more group of `topic` would exceed the nodes' budgets."""
+        for name, before in self._topics.items() if view.topics is not self._topics else ():
+            if view.topics.get(name, before).past_splits != before.past_splits:
+                self._groups = SortedMap()  # A split has changed the count of its groups' cursors.
+                self._cursors = 0
         for old, new in view.groups.changes_since(self._groups):
             self._cursors -= self._topics[old.topic].partitions if old else 0
             self._cursors += view.topics[new.topic].partitions if new else 0

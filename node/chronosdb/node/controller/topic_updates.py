@@ -84,7 +84,9 @@ def _effective(settings: Settings, key: str) -> int:
 
 def _check_request(changes: Settings, reset: Collection[str]) -> None:
     if "partitions" in changes or "partitions" in reset:
-        raise InvalidArgument("the number of partitions cannot be changed: create a new topic")
+        raise InvalidArgument(
+            "the number of partitions cannot be changed by an update: split the topic instead"
+        )
     if "replication" in reset:
         raise InvalidArgument("replication cannot be reset: set it to a number of replicas")
     # Only the names of `reset` are checked here: 1 is within the bounds of every setting.

@@ -26,6 +26,7 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import decode_runs
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, deliveries
@@ -165,25 +166,28 @@ class DeadLetters:
         stored = RunSet()
 
         async def publish(target: int) -> None:
-            for letter in await self._publish(topic, target, by_target[target], copy):
+            for letter in await self._publish(info, target, by_target[target], copy):
                 stored.add(letter.position, letter.position + 1)
 
         await run_each(by_target, publish, len(by_target))
         return stored
 
     async def _publish(
-        self, topic: str, target: int, letters: list[Letter], copy: _Copier
+        self, info: TopicInfo, target: int, letters: list[Letter], copy: _Copier
     ) -> list[Letter]:
         """Publish copies in order, splitting a batch that is too large; return those stored."""
         batch = EventBatch(encode_batch([copy(letter) for letter in letters]))
         try:
-            await self._router.publish(topic, target, batch)
+            await self._router.publish(info.name, target, batch, info.partitions)
         except InvalidArgument as error:
             if half := len(letters) // 2:
-                first = await self._publish(topic, target, letters[:half], copy)
-                return first + await self._publish(topic, target, letters[half:], copy)
+                first = await self._publish(info, target, letters[:half], copy)
+                return first + await self._publish(info, target, letters[half:], copy)
             logger.warning(
-                "cannot retry dead letter %r of topic %s: %s", letters[0].original_id, topic, error
+                "cannot retry dead letter %r of topic %s: %s",
+                letters[0].original_id,
+                info.name,
+                error,
             )
             return []
         return letters
@@ -265,7 +269,9 @@ def _target(letter: Letter, topic: TopicInfo) -> int:
     """
     original = letter.failure.partition if letter.failure else 0
     if letter.failed_ms >= topic.created_ms and 0 <= original < topic.partitions:
-        return original
+        name = letter.batch.key(letter.row) or letter.original_id.encode()
+        offset = max(0, letter.failure.offset) if letter.failure else 0
+        return Ancestry.of(topic).now_in(original, name, offset)
     return partition_for(
         letter.batch.key(letter.row), letter.original_id.encode(), topic.partitions
     )

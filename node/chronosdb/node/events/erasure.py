@@ -20,6 +20,7 @@ import trio
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
 from chronosdb.node.broker.router import SCAN, await_callback_in_time
 from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.erasing.proposal import Counts, EraseProposal
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -81,7 +82,9 @@ class Eraser:
             await self._erase_in(await self._waiting_sources(topic), topic, key)
         until_s = trio.current_time() + _REQUEST_S
         while stage < _SOURCES and trio.current_time() < until_s:
-            if (info := stages[stage]) is None or index >= info.partitions:
+            info = stages[stage]
+            # The count is read anew, because a split may have raised it.
+            if info is None or index >= self._broker.topic(info.name).partitions:
                 stage = stage + 1
                 index = 0
                 offset = 0
@@ -103,17 +106,23 @@ class Eraser:
 
     async def describe(self, topic: str) -> m.ErasureReply:
         """List the replicas whose files may still hold bytes that were erased from a topic."""
-        own = _partitions(*await self._topics(topic))
-        sources = await self._waiting_sources(
-            topic
-        )  # First: once relayed, their targets list them.
-        located = await self._locate(own)
+        own = await self._topics(topic)
+        counts = {info.name: info.partitions for info in (*self._broker.topics(), *own) if info}
+        # These come first, because their targets list them once they are relayed.
+        sources = await self._waiting_sources(topic)
+        located = await self._locate(_partitions(*own))
         located |= await self._locate((sources | self._sources(located)) - located.keys())
         by_node = defaultdict[str, list[_Address]](list)
-        for (name, index), erasures in sorted(located.items()):
-            for node in self._broker.topic(name).replicas[index] if erasures.end_lsn else ():
-                by_node[node].append((name, index))
         waiting: list[m.WaitingReplica] = []
+        for (name, index), erasures in sorted(located.items()):
+            info = self._broker.topic(name)
+            # The copies that a split makes may be older than an erasure.
+            has_copies = info.running_split or info.partitions != counts.get(name)
+            for node in info.replicas[index] if erasures.end_lsn else ():
+                if has_copies:
+                    waiting.append(m.WaitingReplica(name, index, node, is_open=True))
+                else:
+                    by_node[node].append((name, index))
 
         async def ask(node: str) -> None:
             held = by_node[node]
@@ -207,8 +216,13 @@ class Eraser:
 
     def _sources(self, located: dict[_Address, f.ErasuresLocated]) -> set[_Address]:
         sources = {source for erasures in located.values() for source in erasures.sources}
-        names = {info.id: info.name for info in self._broker.topics()} if sources else {}
-        found = {(names[topic_id], index) for topic_id, index in sources if topic_id in names}
+        topics = {info.id: info for info in self._broker.topics()} if sources else {}
+        found = {
+            (topics[topic_id].name, holder)
+            for topic_id, index in sources
+            if topic_id in topics
+            for holder in Ancestry.of(topics[topic_id]).with_copies(index)
+        }
         with suppress(NotFound):  # An aborted Kafka transaction leaves no trace in its targets.
             found |= _partitions(self._broker.topic(KAFKA_TRANSACTION_TOPIC))
         return found
@@ -252,7 +266,8 @@ class Eraser:
         info = self._broker.topic(leader.id.topic)
         index = leader.id.partition
         is_possible = leader.history().state.trimmed_position > 0 or len(info.replicas[index]) > 1
-        return is_possible and index in likely_partitions(key, info.partitions)
+        counts = (*(split.partitions for split in info.past_splits), info.partitions)
+        return is_possible and any(index % n in likely_partitions(key, n) for n in counts)
 
     async def _end_deliveries(self, leader: Partition, offsets: list[int]) -> RunSet:
         """End the deliveries of those of the events that have fired, and return their positions."""

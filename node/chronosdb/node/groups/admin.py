@@ -332,16 +332,22 @@ class GroupAdmin:
             if lock is not None:
                 await self._fanout.request_all(lock, f.GroupLocked, within_ms=_RENEW_TIMEOUT_MS)
 
-        return await request_leaders(
-            self._fanout,
-            partial(self._broker.topic, topic),
-            request,
-            response,
-            done,
-            partitions=range(self._broker.topic(topic).partitions),
-            timeout_s=_CHANGE_TIMEOUT_S,
-            before_retry=renew,
-        )
+        replies: list[R] = []
+        covered = 0
+        # A split may add partitions meanwhile, which have copied the group as it was before.
+        while covered < (count := self._broker.topic(topic).partitions):
+            replies += await request_leaders(
+                self._fanout,
+                partial(self._broker.topic, topic),
+                request,
+                response,
+                done,
+                partitions=range(covered, count),
+                timeout_s=_CHANGE_TIMEOUT_S,
+                before_retry=renew,
+            )
+            covered = count
+        return replies
 
     async def _collect(self, request: m.Message, response: type[R]) -> dict[str, R]:
         """Send a request to all nodes and return the responses; raise only if all of them fail."""

@@ -15,7 +15,7 @@ from chronosdb.wire.problems import ProblemKind
 _SUSTAINED_S: Final = WINDOW_S // 2
 #: From this busy share on, the event loop is taken to be the cause. Even a saturated one waits
 #: for fsyncs.
-_SATURATED: Final = 0.7
+SATURATED: Final = 0.7
 
 
 async def late_node(lateness: Lateness, busy: Callable[[], float | None]) -> list[Problem]:
@@ -25,7 +25,7 @@ async def late_node(lateness: Lateness, busy: Callable[[], float | None]) -> lis
     share = busy() or 0.0
     if len(delays_ms) < _SUSTAINED_S:
         return []
-    if share >= _SATURATED:
+    if share >= SATURATED:
         remedy = (
             f"its event loop is {share:.0%} busy; give it a whole core, publish in batches, or add"
             " workers or nodes and run `chronos cluster rebalance`"

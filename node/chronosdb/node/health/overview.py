@@ -16,6 +16,7 @@ from chronosdb.node.health.availability import (
     single_points_of_failure,
     survey_partitions,
 )
+from chronosdb.node.health.hot_partition import if_useful
 from chronosdb.node.health.report import (
     Check,
     bounded,
@@ -166,6 +167,7 @@ class Overview:
             found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
             reported += bounded(found)
         local = [one for one in reported if one.severity != NOTICE]
+        notices = [one for one in reported if one.severity == NOTICE]
         return m.ClusterState(
             cluster_id=self._cluster_id,
             answered_by=self._node_id,
@@ -176,7 +178,7 @@ class Overview:
             behind=survey.affected[ProblemKind.UNDER_REPLICATED],
             moving=survey.moving,
             problems=worst_first([*shared, *bounded(survey.problems), *local]),
-            notices=[one for one in reported if one.severity == NOTICE],
+            notices=if_useful(notices, (node.busy for node in nodes)),
         )
 
     async def _serve(self, _peer: str, request: f.ReadNode) -> f.NodeReading:

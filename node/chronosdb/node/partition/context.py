@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
 
@@ -24,3 +25,5 @@ class PartitionContext:
     fork: Fork
     #: How members keep their leases through a change of leader or a reconnect.
     grace_rules: GraceRules
+    #: The splits that the topic has been through.
+    ancestry: Ancestry

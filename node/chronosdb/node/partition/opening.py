@@ -8,17 +8,20 @@ replica, so its whole log is committed and it leads at once.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.division import Division
 from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.stored.hiding import hide
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
@@ -35,12 +38,14 @@ from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import LogLock
-from chronosdb.wal import CorruptRecord, KeyValue, Log, LogOptions, OutOfRange
+from chronosdb.wal import CorruptRecord, Draft, KeyValue, Log, LogOptions, OutOfRange, Record
 
 logger = logging.getLogger(__name__)
 
 #: The newest epochs whose fingerprints are read when a replica opens, at one small read each.
 _FINGERPRINTS: Final = 16
+#: The size limit of a HIDE record, which keeps the work of applying one to some milliseconds.
+_HIDE_BYTES: Final = 64 * 1024
 
 
 @dataclass(slots=True)
@@ -80,6 +85,9 @@ class OpenPartition:
     timer_memory: TimerMemory | None = None
     #: Held for every change to the log, in any role.
     log_lock: LogLock = field(default_factory=LogLock)
+
+    #: What the node has worked out while it copied logs for a split, by the log's id and the new count.
+    divisions: Mapping[tuple[bytes, int], Division] = field(default_factory=dict)
 
     @property
     def store(self) -> KeyValue:
@@ -167,6 +175,29 @@ class OpenPartition:
             )
         return log
 
+    def hiding(self, replica: OpenReplica, ancestry: Ancestry) -> list[Draft]:
+        """Build the records that a leader must commit before it serves, if a split has just ended.
+
+        They hide the events that now belong to other partitions. The replica must have applied its
+        whole log. Does blocking I/O: without the division that the copy has left, it reads the log.
+        """
+        log = replica.log
+        if not ancestry.splits or replica.state.moved.partitions == ancestry.partitions:
+            return []
+        split = ancestry.splits[-1]
+        parent = replace(self.identity, partition=self.identity.partition % split.partitions)
+        fork_lsn = split.lsns[parent.partition]
+        if log.start_lsn > fork_lsn:  # Only a partition that has served applies retention.
+            return []
+        division = self.divisions.get((parent.log_id, ancestry.partitions))
+        if division is None or division.end_lsn != fork_lsn:
+            counts = split.partitions, ancestry.partitions
+            division = Division(parent.partition, *counts, log.start_offset)
+            division.scan(log, fork_lsn)
+        max_bytes = min(_HIDE_BYTES, max_batch_bytes(self.log_options, "") // 2)
+        hidden = division.hidden_in(self.identity.partition)
+        return hide(hidden, max_bytes, log.last_ts_ms, replica.state.epoch)
+
     def serve(
         self, replica: OpenReplica, replication: Replication | None, *, may_send: Callable[[], bool]
     ) -> Partition:
@@ -195,3 +226,17 @@ class OpenPartition:
             replication=replication,
             may_send=may_send,
         )
+
+
+def append_synced(log: Log, drafts: Sequence[Draft]) -> list[Record]:
+    """Write records before a partition serves, using the disk's reserve if need be. Blocking I/O.
+
+    Raises:
+        DiskFull: only some of the records were written, or none.
+    """
+    written: list[Record] = []
+    for draft in drafts:
+        log.reserve(draft.nbytes, emergency=True)
+        written += log.append([draft])
+    log.sync()
+    return written

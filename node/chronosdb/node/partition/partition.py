@@ -29,6 +29,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
+from chronosdb.node.partition.standstill import Standstill
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.stored.records import RosterChange
@@ -71,7 +72,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import read_retrying
-from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
+from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, RunSet
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
@@ -122,6 +123,7 @@ class Partition:
         may_send: Callable[[], bool],
     ) -> None:
         self.id = identity
+        self.ancestry = context.ancestry
         self._acks = Acks(options.acks)
         self._clock = env.clock
         self.dedup_window_ms = options.dedup_window_ms
@@ -301,6 +303,19 @@ class Partition:
         """Stop or resume writing, so that another replica can catch up and become the leader."""
         self._committer.pause(paused)
 
+    def begin_standstill(self, ack_timeout_ms: Callable[[str], int]) -> Standstill:
+        """Hold the deliveries for a split. `ack_timeout_ms` returns that setting of a group."""
+        unknown_leases = partial(self.unknown_leases, ack_timeout_ms)
+        return Standstill(self._state, self._committer, self.deliveries, unknown_leases)
+
+    def unknown_leases(self, ack_timeout_ms: Callable[[str], int]) -> str:
+        """Say which group may hold leases that this leader does not know; "" if none may."""
+        fired = RunSet([(0, self.end_position)] if self.end_position else [])
+        for name in self._state.groups:
+            if self.withdrawals.unknown_for_ms(name, fired, ack_timeout_ms(name)):
+                return f"group {name!r} may have running events from before a change of leader"
+        return ""
+
     def hurry_acks(self) -> None:
         """Commit the acks that would otherwise wait for the partition's next write."""
         self._committer.hurry()
@@ -453,6 +468,8 @@ class Partition:
         if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
+        if sequenced is not None and self.ancestry.is_offspring(self.id.partition):
+            sequenced = sequenced.within(self.id.partition)
         acks = max(self._acks, Acks.QUORUM)
         counted = partial(self._published, outcome)
         self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))

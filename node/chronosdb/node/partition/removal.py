@@ -30,9 +30,7 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
     A marker file exists throughout, so that startup can finish an interrupted removal. The log goes
     first, because deleting from the key-value store needs free disk space.
     """
-    marker = join(data_dir.partitions, identity.directory + _MARKER)
-    disk.open(marker, create=True).close()
-    disk.fsync_dir(data_dir.partitions)
+    mark_for_removal(disk, data_dir, identity)
     directory = data_dir.partition(identity.directory)
     if disk.exists(directory):
         for name in disk.listdir(directory):
@@ -41,7 +39,20 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
         disk.rmdir(directory)
         disk.fsync_dir(data_dir.partitions)
     views.namespaced(identity.log_id).delete_range(b"")
-    disk.unlink(marker)
+    unmark(disk, data_dir, identity)
+
+
+def mark_for_removal(disk: Disk, data_dir: DataDir, identity: PartitionId) -> None:
+    """Have the next start remove a partition, unless `unmark` is called first. Blocking I/O."""
+    marker = join(data_dir.partitions, identity.directory + _MARKER)
+    if not disk.exists(marker):
+        disk.open(marker, create=True).close()
+    disk.fsync_dir(data_dir.partitions)
+
+
+def unmark(disk: Disk, data_dir: DataDir, identity: PartitionId) -> None:
+    """Undo `mark_for_removal`. Does blocking I/O."""
+    disk.unlink(join(data_dir.partitions, identity.directory + _MARKER))
     disk.fsync_dir(data_dir.partitions)
 
 
@@ -71,6 +82,11 @@ def remove_orphans(
         if identity is None:
             continue
         topic = known.get(identity.topic_id)
+        if topic is not None and identity.partition >= topic.partitions:
+            # A copy for a split. While that is sealing, it may be committed on the strength of this copy.
+            if not topic.is_sealing:
+                remove_partition(disk, data_dir, views, identity)
+            continue
         if topic is not None and (
             node_id is None or has_replica(topic, identity.partition, node_id)
         ):

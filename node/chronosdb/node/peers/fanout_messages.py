@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from chronosdb.node.peers.kafka_messages import FindUnstable, HoldItems, RelayItems
+from chronosdb.node.peers.split_messages import SplitSurvey, SurveySplit
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
     StatelessRequest,
@@ -568,6 +569,7 @@ _NodeRequest: TypeAlias = (
     | StatelessRequest
     | WriteOffsets  # Needs feature level 1.
     | ReadOffsets  # Needs feature level 1.
+    | SurveySplit  # Needs feature level 5.
 )
 _NodeResponse: TypeAlias = (
     m.Done
@@ -590,6 +592,7 @@ _NodeResponse: TypeAlias = (
     | HistoryReport
     | KafkaAddress
     | WebhookReport
+    | SplitSurvey
 )
 if TYPE_CHECKING:
     PeerRequest: TypeAlias = Message

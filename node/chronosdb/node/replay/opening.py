@@ -12,20 +12,37 @@ from chronosdb.node.replay.compacted_scan import CompactedScan
 from chronosdb.node.replay.key_scan import KeyScan
 from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, RangeScan, Scan, Span
 from chronosdb.node.replay.schedule_scan import ScheduleScan
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument, NotFound
+from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MIN_TIME_MS
 from chronosdb.wire.messages.replay import NO_CUT
 
+#: A place names its topic by the id, plus this for each split that the topic has been through.
+_SPLIT_UNIT: Final = 2**40
 #: Sorts before every offset.
 _NO_OFFSET: Final = -1
 
 
-def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayPlace:
+def split_error(topic: TopicInfo, partitions: int) -> Conflict:
+    """Build the error for a replay that began when the topic had fewer `partitions`.
+
+    It would miss the events that have moved. A client may continue in all partitions instead, each
+    from the place of the one that it was split from.
+    """
+    return Conflict(
+        f"topic {topic.name!r} was split after this replay began: begin a new one of all partitions,"
+        " with `start` at the last event that you have",
+        details={"split_from": partitions, "split_into": topic.partitions},
+    )
+
+
+def first_place(history: History, request: m.Replay, topic: TopicInfo) -> m.ReplayPlace:
     """Return the points in the partition at which a new or resumed replay starts and ends.
 
     Raises:
         NotFound: events after the resume point were deleted, or it belongs to another topic.
+        Conflict: the topic was split since the resume point.
         InvalidArgument: `follow` was combined with due-time order.
     """
     if request.follow and request.by == "scheduled":
@@ -37,7 +54,11 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
     until = _cut(history, request)
     place = request.place
     name = f"partition {request.partition} of topic {request.topic!r}"
+    topic_id = topic.id + len(topic.past_splits) * _SPLIT_UNIT
     if place is not None and place.topic not in {0, topic_id}:
+        splits, former_id = divmod(place.topic, _SPLIT_UNIT)
+        if former_id == topic.id and 0 <= splits < len(topic.past_splits):
+            raise split_error(topic, topic.past_splits[splits].partitions)
         raise deleted_error(history, name)
     if request.by == "scheduled":
         if until < history.state.rewritten_lsn:

@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
-from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
+from chronosdb.node.replay.opening import deleted_error, first_place, scan_from, split_error
 from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, latest_dues, state_column
@@ -213,7 +213,7 @@ class _LeaderStream(_Stream):
     def open(self) -> m.ReplayPlace:
         self._partition = self._broker.partition(self._request.topic, self._request.partition)
         self._history = self._partition.history()
-        place = first_place(self._history, self._request, self._partition.id.topic_id)
+        place = first_place(self._history, self._request, self._broker.topic(self._request.topic))
         self._scan = scan_from(self._history, self._request, place)
         return place
 
@@ -257,6 +257,7 @@ class _FollowerStream(_Stream):
         if reads is None:
             raise self._unavailable("is not a follower")
         self._reads = reads
+        self._topic = self._broker.topic(request.topic)
         return request.place
 
     @override
@@ -269,8 +270,9 @@ class _FollowerStream(_Stream):
             raise self._unavailable("retains other records than the leader")
         reader = ReplayReader(history, request.key)
         try:
-            topic_id = self._reads.identity.topic_id
-            place = await history.events.in_thread(partial(first_place, history, request, topic_id))
+            place = await history.events.in_thread(
+                partial(first_place, history, request, self._topic)
+            )
             scan = scan_from(history, request, place)
             while (rows := await self._next_rows(scan, reader)) is not None:
                 await self._send_rows(history, reader, rows)
@@ -284,7 +286,12 @@ class _FollowerStream(_Stream):
         return super()._encode(history, rows, page)
 
     def _check_role(self) -> None:
-        """Raise Overloaded if the replica was promoted, reopened or removed during the replay."""
+        """Raise Overloaded if the replica was promoted, reopened or removed during the replay.
+
+        Raise Conflict if the topic was split.
+        """
+        if (topic := self._broker.topic(self._topic.name)).past_splits != self._topic.past_splits:
+            raise split_error(topic, self._topic.partitions)
         if self._broker.following(self._request.topic, self._request.partition) is not self._reads:
             raise self._unavailable("is no longer a follower")
 

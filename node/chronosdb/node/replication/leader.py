@@ -11,12 +11,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar
 
 import trio
 from typing_extensions import override
 
-from chronosdb.node.partition.opening import OpenPartition, OpenReplica
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica, append_synced
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.writing.acks import Replication, unless_corrupt
@@ -270,14 +271,42 @@ class Leadership(Replication, LeaderEpoch):
         self._update_followers()
         self.appended(by_all=True)
         await self._change_log(self.log.sync)
+        await self._wait_for_commit()
+        await self._on_committed()
+        await self._apply_all()
+        await self._finish_split()
+
+    async def _finish_split(self) -> None:
+        """Hide the events that a split has moved to other partitions, unless that is done."""
+        ancestry = self._plan.context(self.identity).ancestry
+        if not ancestry.splits:
+            return
+        drafts = await self._plan.env.threads.run(self._plan.hiding, self._opened, ancestry)
+        self._check()
+        if not drafts:
+            return
+        try:
+            await self._change_log(partial(append_synced, self.log, drafts))
+        except DiskFull as error:
+            self.fault = error
+            self.depose(f"cannot finish the split: {error}")
+            self._check()
+        self.appended(by_all=True)
+        await self._wait_for_commit()
+        await self._apply_all()
+
+    async def _wait_for_commit(self) -> None:
+        """Wait until a quorum has the whole log, which this node has synced."""
         self.synced()
-        while self.high_watermark < self._epoch_end_lsn:
+        while self.high_watermark < self.log.end_lsn:
             self._check()
             await self._moved.wait()
-        await self._on_committed()
+
+    async def _apply_all(self) -> None:
         applier = Applier(self._plan.env.threads, self._opened)
-        with self._applying:
-            await applier.apply_up_to(self._epoch_end_lsn)
+        self._check()
+        with trio.CancelScope() as self._applying:
+            await applier.apply_up_to(self.log.end_lsn)
         self._check()
 
     async def _change_log(self, change: Callable[[], T]) -> T:

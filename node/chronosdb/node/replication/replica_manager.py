@@ -49,7 +49,7 @@ from chronosdb.node.replication.replica import Replica, ReplicaContext
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
-from chronosdb.wal import DiskFull
+from chronosdb.wal import DiskFull, Log
 
 logger = logging.getLogger(__name__)
 
@@ -235,6 +235,13 @@ class ReplicaManager:
         """Return read access to a partition if this node is one of its followers."""
         replica = self._replicas.get(_key(identity))
         return None if replica is None else replica.follower_reads
+
+    def committed(self, identity: PartitionId) -> tuple[Log, int] | None:
+        """Return a replica's log and the end of its committed records, or None if it is not open."""
+        replica = self._replicas.get(_key(identity))
+        if replica is None or replica.opened is None or replica.is_corrupt:
+            return None
+        return replica.opened.log, replica.opened.state.applied_lsn
 
     def status(self, identity: PartitionId) -> ReplicaStatus | None:
         """Return a replica's status, or None if this node does not hold it."""

@@ -18,6 +18,7 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import INTERNAL
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.peers.fanout_messages import CheckRuns, RunsChecked
@@ -55,7 +56,7 @@ class Overlaps:
         places = defaultdict[tuple[str, int], list[Plan]](list)
         for plan, message_id in runs.items():
             if plan.info.run_id != message_id.decode():  # Otherwise this is a retry.
-                places[plan.info.run_topic or plan.info.topic, plan.info.run_partition].append(plan)
+                places[self._place_of_last_run(plan)].append(plan)
 
         async def admit_in(topic: str, index: int) -> None:
             for start in range(0, len(places[topic, index]), SCHEDULE_MARKS_MAX):
@@ -70,6 +71,15 @@ class Overlaps:
             for place in places:
                 nursery.start_soon(admit_in, *place)
         return refused
+
+    def _place_of_last_run(self, plan: Plan) -> tuple[str, int]:
+        """Return the topic and partition of a schedule's last run, which a split may have moved."""
+        info = plan.info
+        name = info.run_topic or info.topic
+        if (topic := self._metadata.view.topics.get(name)) is None:
+            return name, info.run_partition
+        hashed = plan.spec.key or info.run_id.encode()
+        return name, Ancestry.of(topic).now_in(info.run_partition, hashed)
 
     async def _admit(
         self, topic: str, index: int, plans: Sequence[Plan], runs: Mapping[Plan, bytes]

@@ -394,7 +394,10 @@ class Schedules:
             batch = EventBatch(encode_batch([plan.event(message_id, self._env.clock.now_ms())]))
             with suppress(Conflict):  # A retry: the event is stored, with an earlier due time.
                 await self._broker.router.publish(
-                    topic.name, plan.partition_of(message_id, topic.partitions), batch
+                    topic.name,
+                    plan.partition_of(message_id, topic.partitions),
+                    batch,
+                    topic.partitions,
                 )
         return m.Triggered(NO_REQUEST, message_id.decode())
 
@@ -428,7 +431,9 @@ class Schedules:
             message_id = plan.message_id(occurrence)
             index = plan.partition_of(message_id, topic.partitions)
             try:
-                outcome = await self._broker.router.change(topic.name, index, message_id, None)
+                outcome = await self._broker.router.change(
+                    topic.name, index, message_id, None, topic.partitions
+                )
             except ChronosError as error:
                 outcomes[occurrence] = error
             else:

@@ -23,7 +23,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import row_bytes
 from chronosdb.raft import FeatureLevel, ScheduleInfo
-from chronosdb.wire import EventBatch, Row, encode_batch
+from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, Overloaded
 
@@ -99,6 +99,8 @@ class OccurrenceSender:
 
     async def _store(self, partition: Partition, batch: EventBatch) -> None:
         """Publish to a partition that this node leads. Raises ChronosError."""
+        if partition.ancestry.splits and not _is_home(partition, batch):
+            raise Overloaded(f"topic {partition.id.topic!r} has just been split")
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             while (earlier := self._in_flight.get(partition)) is not None:
                 await earlier.get()
@@ -134,6 +136,13 @@ class OccurrenceSender:
         batch.check_limits()
         await self._store(self._broker.partition(message.topic, message.partition), batch)
         return m.Done(NO_REQUEST)
+
+
+def _is_home(partition: Partition, batch: EventBatch) -> bool:
+    """Tell whether all events belong in a partition, under the topic's present partition count."""
+    count = partition.ancestry.partitions
+    homes = {partition_for(batch.key(i), batch.message_id(i), count) for i in range(batch.count)}
+    return homes <= {partition.id.partition}
 
 
 def _batches(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:

@@ -43,7 +43,7 @@ from chronosdb.wal import Draft
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.effects import Effects
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.limits import MAX_TRANSACTION_BYTES
 
 logger = logging.getLogger(__name__)
@@ -157,6 +157,8 @@ class KafkaTransactions:
                 )
             some = effects.select(cancels)
             places = await self._locator.route(info, some)
+            if (now := self._broker.topic(topic)).is_sealing or now.partitions != info.partitions:
+                raise Overloaded(f"topic {topic!r} is being split; try again")
             routed = {place: some.select(rows) for place, rows in places.items()} | routed
         items = [
             k.Item(_log(info, place), some.verbs, bytes(some.batch.blob), None)

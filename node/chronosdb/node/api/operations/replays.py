@@ -50,7 +50,7 @@ class ReplayOperations(BaseSession):
         replay = m.Replay.without_stream(topic, partition, by, start=start, end=None, place=place)
         return m.ReplayLocated(
             0,
-            first_place(history, replay, leader.id.topic_id),
+            first_place(history, replay, self._broker.topic(topic)),
             m.CommittedRange(history.log.start_lsn, history.end_lsn, history.state.epoch),
             self._broker.followers(topic, partition),
         )

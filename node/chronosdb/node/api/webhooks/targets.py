@@ -27,6 +27,7 @@ from chronosdb.node.api.webhooks.definition import (
 from chronosdb.node.api.webhooks.destinations import Destinations
 from chronosdb.node.configuration.origins import Origin, split_url
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import ClusterView
 from chronosdb.wire import messages as m
@@ -56,6 +57,7 @@ class Target(NamedTuple):
     paused: bool
     #: Why no call may be made, with the remedy; empty if calls are allowed.
     obstacle: str
+    ancestry: Ancestry = Ancestry()
 
 
 class Targets:
@@ -206,6 +208,7 @@ class Targets:
             headers,
             paused,
             obstacle,
+            Ancestry.of(view.topics[key[0]]),
         )
 
     def _owner_obstacle(self, key: Key, owner: str) -> str:

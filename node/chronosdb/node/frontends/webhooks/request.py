@@ -89,7 +89,7 @@ def request_headers(target: Target, event: Delivery, now_ms: int) -> Headers:
     topic = target.topic
     group = target.group
     secrets = (one.value for one in target.secrets if one.info.signs_at(now_ms))
-    name = _webhook_id(topic, group, event)
+    name = _webhook_id(target, event)
     timestamp = b"%d" % (now_ms // 1000)
     signed = b".".join((name, timestamp, event.payload))
     signatures = (b"v1," + b64encode(hmac.digest(secret, signed, "sha256")) for secret in secrets)
@@ -148,12 +148,13 @@ def shortened(headers: Headers, path: str) -> Headers | None:
     return list(by_name.items())
 
 
-def _webhook_id(topic: str, group: str, event: Delivery) -> bytes:
+def _webhook_id(target: Target, event: Delivery) -> bytes:
     """Return an id that all attempts share, and no other event has.
 
     Message ids can be reused. So can offsets, after a restore or in a recreated topic.
     """
-    place = f"{topic}/{group}/{event.partition}/{event.offset}/{event.published_ms}/"
+    partition = target.ancestry.published_in(event.partition, event.offset)
+    place = f"{target.topic}/{target.group}/{partition}/{event.offset}/{event.published_ms}/"
     return b"msg_" + blake2b(place.encode() + event.message_id, digest_size=16).hexdigest().encode()
 
 

@@ -334,12 +334,13 @@ class Dispatcher:
             if cursor.low < (first := self._state.first_position):  # Those events are deleted.
                 cursor = cursor.copy()
                 cursor.settle(cursor.low, first)
-            return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), since_ms)
+            lag = cursor.lag(end) - self._state.moved.count_unsettled(cursor)
+            return Progress(cursor.low, end, lag, 0, len(saved.retries), since_ms)
         queue = group.queue
         return Progress(
             cursor.low,
             end,
-            queue.lag(end),
+            queue.lag(end) - self._state.moved.count_unsettled(queue.cursor),
             queue.leased,
             queue.retrying,
             since_ms,
@@ -377,7 +378,12 @@ class Dispatcher:
     def has_work(self, name: str) -> bool:
         """Tell whether a group has an event that a member with credit would be sent."""
         group = self._groups.get(name)
-        if group is None or group.has_letter_backlog or not self.may_send():
+        if (
+            group is None
+            or group.has_letter_backlog
+            or self.sender.holds_all
+            or not self.may_send()
+        ):
             return False
         if group.gate is not None and group.gate.is_shut:
             return False

@@ -72,6 +72,8 @@ class Sender:
         self.expirer = expirer
         #: The groups that get no deliveries for a moment, while events are withdrawn.
         self.held: set[str] = set()
+        #: Whether no group gets deliveries, because a split waits for their leases to end.
+        self.holds_all = False
 
     def send(self, group: Group, now: Instant) -> bool:
         """Send a consumer group's members as many events as they can accept.
@@ -161,7 +163,7 @@ class Sender:
         This also prepares those events: it settles the gaps that compaction has left, and reads the
         keys that a keyed or fair group needs.
         """
-        is_shut = group.has_letter_backlog or group.name in self.held
+        is_shut = group.has_letter_backlog or group.name in self.held or self.holds_all
         if group.queue.withheld.count and group.mode == "ordered":
             is_shut = True  # Later events must not overtake the withheld ones.
         end = 0 if is_shut else self._committer.end_position
@@ -226,10 +228,15 @@ class Sender:
         group.is_sweeping = False
 
     def _skip(self, group: Group, positions: Sequence[int], filtered: GroupFilter) -> None:
-        """End, without delivering them, the events that expired or target another group."""
+        """End, without delivering them, the events that expired, moved or target another group."""
 
         def runs(indices: list[int]) -> RunSet:
             return RunSet((positions[i], positions[i] + 1) for i in indices if i < len(positions))
 
         self.expirer.end(group, runs(filtered.expired), filtered.latest_ms)
-        group.skip(runs(filtered.skipped), SettleReason.PURGED)
+        skipped = filtered.skipped
+        if moved := self._state.moved.positions:
+            away = {i for i in skipped if i < len(positions) and positions[i] in moved}
+            group.skip(runs(sorted(away)), SettleReason.MOVED)
+            skipped = [i for i in skipped if i not in away]
+        group.skip(runs(skipped), SettleReason.PURGED)

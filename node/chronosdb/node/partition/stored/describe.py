@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.hiding import read_hidden
 from chronosdb.node.partition.stored.keep import read_keep
 from chronosdb.node.partition.stored.log_time import read_corrections
 from chronosdb.node.partition.stored.records import Kind, SettleReason
@@ -100,13 +101,17 @@ def _describe_roster(record: Record) -> dict[str, Any] | None:
     }
 
 
-def _describe_outcome(record: Record) -> dict[str, Any] | None:
+def _describe_outcome(record: Record) -> dict[str, Any] | None:  # noqa: PLR0911 - one per kind
     match record.kind:
         case Kind.KEEP:
             body = read_keep(record)
             rows = zip(body.rows.positions.tolist(), body.rows.offsets.tolist(), strict=True)
             events = [{"position": position, "offset": offset} for position, offset in rows]
             return {"kind": "keep", "start": body.start, "stop": body.stop, "events": events}
+        case Kind.HIDE:
+            partitions, moved, fired = read_hidden(record)
+            counts = {"events": len(moved), "positions": len(fired)}
+            return {"kind": "hide", "partitions": partitions, **counts}
         case Kind.START:
             return {"kind": "start", "position": records.read_log_start(record)}
         case Kind.ERASE:

@@ -29,6 +29,7 @@ PRODUCERS 25  the states of transactional Kafka producers, see producer_records.
 HOLD     26   effects and offsets of an open Kafka transaction
 CLOCK    27   msgpack [[log time, its offset from the clock], …], see log_time.py
 ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, generation]
+HIDE     32   msgpack [partitions, offsets, positions] of events that a split has moved away
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -89,6 +90,7 @@ class Kind(IntEnum):
     HOLD = 26
     CLOCK = 27
     ROSTER = 31
+    HIDE = 32
     SEAL = SEAL_KIND
 
 
@@ -102,6 +104,8 @@ class SettleReason(IntEnum):
     WITHDRAWN = 4
     #: Withdrawn after it had run.
     STOPPED = 5
+    #: A split has moved it to another partition. Needs feature level 5.
+    MOVED = 6
 
 
 class RetryRow(NamedTuple):

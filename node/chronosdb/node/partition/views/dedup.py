@@ -65,18 +65,20 @@ class DedupIndex(View):
         pending: Callable[[], PendingSet],
         reserve: Callable[[Sequence[int]], int] = len,
         is_stored: Callable[[int], bool] = lambda _: True,
+        moved: Callable[[], PendingSet] = PendingSet,
     ) -> None:
         """Create an empty index.
 
         `pending` returns the offsets of the pending events. `reserve` takes the sizes of the Bloom
         filters, and returns how many of them may be in memory. `is_stored` tells whether the log
-        still holds the event at an offset.
+        still holds the event at an offset. `moved` returns the offsets that a split has moved away.
         """
         self.endings = Endings(store.namespaced(_ENDINGS))
         self._is_stored = is_stored
         self._tables = store.namespaced(_TABLES)
         self._legacy = store.namespaced(_LEGACY)
         self._pending = pending
+        self._moved = moved
         self._reserve = reserve
         self.clear()
 
@@ -128,7 +130,9 @@ class DedupIndex(View):
         An expired id can still be found until a checkpoint drops it.
         """
         offset = self._newest([message_id]).get(message_id)
-        return offset if offset is not None and self._is_stored(offset) else None
+        if offset is None or offset in self._moved():
+            return None
+        return offset if self._is_stored(offset) else None
 
     def is_reserved(self, offset: int) -> bool:
         """Tell whether the event at `offset` is pending, or was published inside the window."""
@@ -240,6 +244,8 @@ class DedupIndex(View):
 
     def _inside(self, offset: int | None) -> int | None:
         """Return `offset` if the id of its event is still known, and otherwise None."""
-        if offset is None or self.is_reserved(offset):
+        if offset is None or offset in self._moved():
+            return None
+        if self.is_reserved(offset):
             return offset
         return offset if offset in self.endings and self._is_stored(offset) else None

@@ -76,6 +76,11 @@ class Erasures(View):
         self.offsets.add_many(offsets)
         self._is_changed = True
 
+    def add_all(self, offsets: PendingSet) -> None:
+        """Hide events as if they were erased, but leave their bytes until an erasure names them."""
+        self.offsets.add_all(offsets)
+        self._is_changed = True
+
     def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             self.end_lsn, offsets = _decode_head(raw)

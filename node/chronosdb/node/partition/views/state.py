@@ -24,10 +24,11 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
+from chronosdb.node.partition.stored.hiding import Hidden, read_hidden
 from chronosdb.node.partition.stored.kept_index import KeptIndex
 from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
-from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views import checkpoint_chain, erasures
 from chronosdb.node.partition.views.dedup import DedupIndex
@@ -36,6 +37,7 @@ from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.groups import Groups
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
+from chronosdb.node.partition.views.moved import Moved
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
@@ -125,6 +127,7 @@ class PartitionState:
         "is_rebuilt",
         "kept",
         "keys",
+        "moved",
         "moved_lsn",
         "outbox",
         "outcomes",
@@ -165,9 +168,9 @@ class PartitionState:
         reserve = partial(memory.dedup.reserve, log_id)
         self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
-        self.dedup = add(
-            b"", lambda rows: DedupIndex(rows, lambda: timers.pending, reserve, is_stored)
-        )
+        self.moved = moved = add(b"moved", Moved)
+        sources = lambda: timers.pending, reserve, is_stored, lambda: moved.offsets
+        self.dedup = add(b"", lambda rows: DedupIndex(rows, *sources))
         self.results = add(_RESULTS, StoredResults)
         self.groups = add(b"group:", Groups)
         self.outbox = add(_OUTBOX, Outbox)
@@ -257,6 +260,8 @@ class PartitionState:
             self._apply_carry(Carry(record))
         elif record.kind == Kind.CLOCK:
             self.times.apply(record)
+        elif record.kind == Kind.HIDE:
+            self._hide(read_hidden(record))
         elif record.kind == Kind.KEEP:
             self.kept.apply(record)
         elif record.kind == Kind.ATOMIC:
@@ -277,7 +282,7 @@ class PartitionState:
                 if (group := self.groups.get(body.group)) is not None:
                     for start, stop in body.pairs:
                         group.settle(start, stop)
-                if body.reason:
+                if body.reason and body.reason != SettleReason.MOVED:
                     first = self.trimmed_position
                     self.outcomes.mark(body.group, body.pairs, body.reason, record.lsn, first)
             case Kind.RETRY:
@@ -323,6 +328,15 @@ class PartitionState:
             case _:
                 raise UnknownRecord(record)
 
+    def _hide(self, hidden: Hidden) -> None:
+        """Give up the events that a split has moved to other partitions."""
+        self.moved.add(hidden, self.timers.give_up(hidden.offsets))
+        self.erasures.add_all(hidden.offsets)
+        for group in self.groups.values() if hidden.positions else ():
+            for position in group.retries.rows()["position"].tolist():
+                if position in hidden.positions:
+                    group.settle(position, position + 1)
+
     def _apply_to_transactions(self, record: Record) -> None:
         if record.kind in {Kind.PRODUCERS, Kind.HOLD}:
             self.producers.apply(record, self.applied_lsn)
@@ -338,8 +352,8 @@ class PartitionState:
         self.carried.add(carry)
         if any(carry.batch.key_len):
             self.keys.note(carry.start, carry.stop)
-            if carry.batch.has_targeted and (rows := flagged(carry.batch)):
-                self.erasures.add(carry.offsets[rows])
+        if carry.batch.has_targeted and (rows := flagged(carry.batch)):
+            self.erasures.add(carry.offsets[rows])
         if not carry.pending.all():
             self._restore_ended(carry)
         offsets = carry.offsets[carry.pending]
@@ -365,7 +379,7 @@ class PartitionState:
         self.timers.restore_ended(Due(carry.due_ms[moved], offsets[moved]))
 
     def may_show(self, offset: int) -> bool:
-        """Tell whether the event at `offset` may be read or matched: it was not erased."""
+        """Tell whether the event at `offset` may be read or matched: it was not erased or moved."""
         return offset not in self.erasures.offsets
 
     def is_stored(self, offset: int) -> bool:
@@ -391,7 +405,7 @@ class PartitionState:
         elif not self.timers.counts.load(self.applied_lsn):
             self.timers.recount(self._log.has_space)
             if self._log.has_space():
-                self._save()
+                self.save()
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn
         count = 0
         unsaved_lsn = self.applied_lsn
@@ -400,15 +414,15 @@ class PartitionState:
             count += 1
             if self.applied_lsn - unsaved_lsn >= save_every and self._log.has_space():
                 unsaved_lsn = self.applied_lsn
-                self._save()
+                self.save()
         self.timers.place()
         self.timers.fill()
         self.index.load(self.applied_lsn)
         self._log.release_files()
         return count
 
-    def _save(self) -> None:
-        """Write a checkpoint synchronously. Only safe during recovery."""
+    def save(self) -> None:
+        """Write a checkpoint synchronously. Only safe while no other thread uses the state."""
         self.timers.place()
         checkpoint = self.begin_checkpoint()
         checkpoint.write()

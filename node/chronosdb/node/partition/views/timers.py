@@ -149,6 +149,19 @@ class Timers(View):
         self._end(offsets)
         self.cancelled.add_many(offsets)
 
+    def give_up(self, offsets: PendingSet) -> PendingSet:
+        """Drop the timers of events that have left the partition. Return those that never fired."""
+        pending = self.pending.copy()
+        pending.keep_all(offsets)
+        dropped = pending.to_array()
+        self._uncount(dropped, self.moved)
+        self.pending.discard_all(pending)
+        self.moved = {at: due_ms for at, due_ms in self.moved.items() if at not in pending}
+        unfired = self.cancelled.copy()
+        unfired.keep_all(offsets)
+        unfired.add_all(pending)
+        return unfired
+
     def move(self, due: Due) -> None:
         """Reschedule pending events, skipping offsets that are not pending.
 

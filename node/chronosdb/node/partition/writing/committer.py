@@ -145,6 +145,7 @@ class Committer:
         "_queue",
         "_refusal",
         "_replication",
+        "_sealed",
         "_state",
         "_stopping",
         "_wake",
@@ -184,8 +185,7 @@ class Committer:
         self._replication = replication
         self._loop = loop
         self._log = log
-        #: Held for every change to the log.
-        self._lock = lock
+        self._lock = lock  # It is held for every change to the log.
         self._state = state
         self._events = events
         self._options = options
@@ -227,6 +227,7 @@ class Committer:
         self._job: Callable[[], Awaitable[None]] | None = None
         self._wake = Signal()
         self._paused = self._stopping = False
+        self._sealed = False
         #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
         self._window_checked_ms = self._window_check_ms = 0
@@ -322,8 +323,15 @@ class Committer:
 
     def stop(self) -> None:
         """Finish the queued writes, write a checkpoint, and make `run` return."""
+        if self._sealed:  # The split may be committed at any moment, and the log must end here.
+            self.depose(Overloaded("the node is shutting down; try again when it is back"))
         self._stopping = True
         self.hurry()
+        self._schedule()
+
+    def seal(self, sealed: bool) -> None:
+        """Stop or resume writing for a split. Unlike after `pause`, a stop does not resume it."""
+        self._sealed = sealed
         self._schedule()
 
     def pause(self, paused: bool) -> None:
@@ -419,7 +427,7 @@ class Committer:
             return
         if (self._stopping or self._refusal is not None) and self._is_over:
             self._wake.set()
-        elif self._paused:
+        elif self._paused or self._sealed:
             return
         elif phase is DECIDING or self._drop or self._queue.waiting:
             self._loop.writers.soon(self._turn)
@@ -433,7 +441,7 @@ class Committer:
         write. A requested deletion of segments goes before a new group.
         """
         cycle = self._cycle
-        if cycle.phase not in AT_REST or self._paused or self._refusal is not None:
+        if cycle.phase not in AT_REST or self._paused or self._sealed or self._refusal is not None:
             return
         if self._stopping and self._is_over:
             return

@@ -7,6 +7,7 @@ state survives restarts and failovers: one recognizes a retry, and one holds the
 from __future__ import annotations
 
 import struct
+from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from typing_extensions import override
@@ -47,6 +48,15 @@ class Sequenced(NamedTuple):
     sequence: int
     #: Whether a producer that the partition does not know, or has forgotten, may start here.
     may_start: bool
+
+    def within(self, partition: int) -> Sequenced:
+        """Return this place under an id that only one partition uses for the producer.
+
+        A partition that a split has created must ignore the sequence numbers in the log that it
+        has copied. They count the producer's batches for another partition.
+        """
+        digest = blake2b(b"%d/%d" % (self.producer_id, partition), digest_size=8).digest()
+        return self._replace(producer_id=int.from_bytes(digest) >> 1)
 
 
 def earlier_result(staging: Staging, sequenced: Sequenced, count: int) -> int | None:

@@ -1,0 +1,56 @@
+"""How a topic's partitions descend from those that it had before its splits."""
+
+from __future__ import annotations
+
+import zlib
+from typing import NamedTuple
+
+from chronosdb.raft import PastSplit, TopicInfo
+
+
+class Ancestry(NamedTuple):
+    """A topic's completed splits, oldest first, and the partition count that they have led to."""
+
+    splits: tuple[PastSplit, ...] = ()
+    partitions: int = 1
+
+    @classmethod
+    def of(cls, topic: TopicInfo) -> Ancestry:
+        """Return a topic's ancestry."""
+        return cls(topic.past_splits, topic.partitions)
+
+    def is_offspring(self, partition: int) -> bool:
+        """Tell whether a partition began with a copy of another's log."""
+        return bool(self.splits) and partition >= self.splits[0].partitions
+
+    def with_copies(self, partition: int) -> range:
+        """Return a partition, and all that began with a copy of its log."""
+        counts = (split.partitions for split in self.splits if partition < split.partitions)
+        step = next(counts, self.partitions)
+        return range(partition, max(self.partitions, partition + 1), step)
+
+    def published_in(self, partition: int, offset: int) -> int:
+        """Return the partition in which an event was published, and which first had its offset."""
+        for split in reversed(self.splits):
+            if offset < split.offsets[parent := partition % split.partitions]:
+                partition = parent
+        return partition
+
+    def fired_in(self, partition: int, position: int) -> int:
+        """Return the partition in which an event fired, and which first had its position."""
+        for split in reversed(self.splits):
+            if position < split.positions[parent := partition % split.partitions]:
+                partition = parent
+        return partition
+
+    def now_in(self, partition: int, name: bytes, offset: int = 0) -> int:
+        """Return where an event is now that was once in `partition`.
+
+        `name` is its key, or else its id. Without its `offset`, it is taken to precede all splits.
+        """
+        checksum = zlib.crc32(name)
+        counts = [*(split.partitions for split in self.splits), self.partitions]
+        for split, count in zip(self.splits, counts[1:], strict=True):
+            if checksum % split.partitions == partition and offset < split.offsets[partition]:
+                partition = checksum % count
+        return partition

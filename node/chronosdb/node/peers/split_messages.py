@@ -1,0 +1,62 @@
+"""The peer messages with which the Raft leader follows a split. They need feature level 5."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from chronosdb.wire.messages import Count, Message, Name, PartitionId
+
+
+class SurveySplit(Message, frozen=True, array_like=True, tag=584):
+    """Ask a node about its part in a topic's split, or in a split that is only planned.
+
+    With `seal`, the node also stops writing to the partitions that it leads, provided that the
+    split is sealing under this `version`.
+    """
+
+    topic: Name
+    version: Count
+    seal: bool = False
+
+
+class CopyReport(Struct, frozen=True, array_like=True):
+    """One replica of a partition that is split, and its copies."""
+
+    partition: PartitionId
+    #: The size of the log, and the disk space that a copy takes with its index.
+    log_bytes: Count
+    disk_bytes: Count
+    #: How much of the log the copies lack.
+    missing_bytes: Count
+    #: The end of the copies, if they would outlast a crash; otherwise None.
+    durable_lsn: Count | None
+
+
+class LeaderReport(Struct, frozen=True, array_like=True):
+    """One partition of the topic that the node leads."""
+
+    partition: PartitionId
+    epoch: Count
+    #: What keeps it from being sealed; empty if nothing does.
+    obstacle: str
+    #: The LSN, offset and position at which its log ends, once it is sealed.
+    end: tuple[Count, Count, Count] | None
+
+
+class SplitSurvey(Message, frozen=True, array_like=True, tag=585):
+    """A node's response to `SurveySplit`."""
+
+    #: The version of the split that the node knows of; 0 if it knows of none.
+    version: Count
+    copies: list[CopyReport]
+    leaders: list[LeaderReport]
+    #: The partitions that the node serves, under the partition count that it knows.
+    served: list[PartitionId]
+    #: The disk space that the node can give to copies.
+    spare_bytes: Count
+    #: Why the node cannot go on; empty if it can.
+    failure: str
+    #: Why effects of transactions may still come from this node; empty if none can.
+    effects: str
+    #: Which group may hold leases that its leader on this node does not know; empty if none may.
+    unknown_leases: str

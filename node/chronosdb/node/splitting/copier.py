@@ -1,0 +1,233 @@
+"""Copies one replica's log for the partitions that a split will add.
+
+The copies follow the committed records of the local log, and each builds its own views as it goes.
+They are marked for removal, so a crash discards them, until the split is about to be committed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from typing import Final, NamedTuple, final
+
+import trio
+
+from chronosdb.node.broker.opener import PartitionOpener
+from chronosdb.node.partition.division import Division
+from chronosdb.node.partition.opening import OpenPartition, OpenReplica
+from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.removal import mark_for_removal, unmark
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.raft import SplitPhase, TopicInfo
+from chronosdb.wal import CorruptRecord, DiskFull, Log, LogClosed, OutOfFiles, OutOfRange, Point
+
+logger = logging.getLogger(__name__)
+
+#: The most that one step copies. The event loop competes with its thread for the interpreter.
+_STEP_BYTES: Final = 256 * 1024
+#: A copy's views are saved after this much of the log, which bounds their memory.
+_SAVE_BYTES: Final = 16 * 1024 * 1024
+#: How often a copy that has caught up looks for new records, before and during the sealing.
+_FOLLOW_S: Final = 0.1
+_SEALING_S: Final = 0.01
+
+
+class Source(NamedTuple):
+    """The log to copy, as it is at one moment of a split."""
+
+    log: Log
+    committed_lsn: int
+    phase: SplitPhase
+
+
+@final
+class Copier:
+    """The copies of one partition on this node."""
+
+    def __init__(
+        self,
+        env: Environment,
+        opener: PartitionOpener,
+        topic: TopicInfo,
+        parent: int,
+        *,
+        source: Callable[[], Source | None],
+        pace: Callable[[int], float],
+    ) -> None:
+        """Prepare the copies for the topic's running split.
+
+        `source` returns None while the log is closed, and for good once the split has ended. `pace`
+        takes the bytes that were just written, and returns how many seconds to wait.
+        """
+        assert topic.split is not None
+        self._env = env
+        self._opener = opener
+        self._topic = topic
+        self._source = source
+        self._pace = pace
+        self.parent = PartitionId(topic.name, topic.id, parent)
+        self._target = topic.split.partitions
+        numbers = range(parent + topic.partitions, self._target, topic.partitions)
+        self.children = [replace(self.parent, partition=number) for number in numbers]
+        self._copies: list[OpenReplica] = []
+        self._division: Division | None = None
+        #: The end of the copies; None until they are begun.
+        self.end_lsn: int | None = None
+        #: The same, but only while the copies are synced and would outlast a crash.
+        self.durable_lsn: int | None = None
+        #: The same, but unchanged during a step, for reports of progress.
+        self.copied_lsn = 0
+        self._is_marked = False
+        #: Why the copies cannot be made; empty if they can.
+        self.failure = ""
+        #: None until `finish` is called, and then whether the copies become partitions.
+        self._keeps: bool | None = None
+        self._wake = Signal()
+        #: Set when the copies are closed or removed.
+        self.finished = trio.Event()
+
+    @property
+    def is_finishing(self) -> bool:
+        """Whether `finish` has been called."""
+        return self._keeps is not None
+
+    def finish(self, *, keep: bool) -> None:
+        """End the copying. The copies are then closed, to be opened as partitions, or removed."""
+        if self._keeps is None:
+            self._keeps = keep
+            self._wake.set()
+
+    def hurry(self) -> None:
+        """Look for new records now."""
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Copy until `finish` is called, and then close or remove the copies."""
+        while self._keeps is None:
+            source = None if self.failure else self._source()
+            pause_s = _FOLLOW_S if source is None else await self._try_step(source)
+            with trio.move_on_after(pause_s):
+                await self._wake.wait()
+        # After a failed step, the views of a copy may not match its log.
+        if self._keeps and self._division is not None and self.end_lsn is not None:
+            await self._env.threads.run(self._hand_over)
+            self._opener.divisions[self.parent.log_id, self._target] = self._division
+        elif not self._keeps or self._is_marked:
+            await self._discard()
+        self.finished.set()
+
+    async def _try_step(self, source: Source) -> float:
+        """Take the next step, and return how long to wait before another."""
+        try:
+            return await self._step(source)
+        except DiskFull as error:
+            self.failure = f"has no disk space for the copies ({error}); free some, or add more"
+        except (OutOfRange, CorruptRecord, LogClosed, OutOfFiles) as error:
+            # The replica is being reopened, repaired or trimmed. The next step will know more.
+            logger.info("cannot copy partition %s now: %s", self.parent.directory, error)
+        return _FOLLOW_S
+
+    async def _step(self, source: Source) -> float:
+        run = self._env.threads.run
+        log = source.log
+        # The copies also begin anew if retention has overtaken them.
+        if self.end_lsn is None or self.end_lsn < log.start_lsn:
+            start = log.segments()[0].start
+            await self._discard()
+            plans = [self._opener.opening(child, self._topic) for child in self.children]
+            await run(self._begin, plans, start)
+            return 0
+        if self.end_lsn < source.committed_lsn:
+            self.durable_lsn = None
+            began_s = trio.current_time()
+            nbytes = await run(self._copy, log, self.end_lsn, source.committed_lsn)
+            self.copied_lsn = self.end_lsn
+            if source.phase is not SplitPhase.COPYING:
+                return 0
+            # The node gets at least half as much time for its clients as the step has taken.
+            spent_s = trio.current_time() - began_s
+            return max(self._pace(nbytes * len(self.children)) - spent_s, spent_s / 2)
+        if source.phase is SplitPhase.SEALING and self.durable_lsn is None:
+            await run(self._make_durable)
+            self.durable_lsn = self.end_lsn
+        return _SEALING_S if source.phase is SplitPhase.SEALING else _FOLLOW_S
+
+    async def _discard(self) -> None:
+        self.end_lsn = None
+        self.durable_lsn = None
+        self.copied_lsn = 0
+        self._division = None
+        await self._env.threads.run(self._close)
+        for child in self.children:
+            self._opener.opening(child, self._topic)  # Removing a partition undoes its opening.
+            await self._opener.remove(child)
+        self._is_marked = False
+
+    # The methods below run in a worker thread.
+
+    def _begin(self, plans: list[OpenPartition], start: Point) -> None:
+        """Create empty copies that begin where the log does."""
+        self._mark()
+        for plan in plans:
+            copy = plan.open_replica(0)
+            if start.lsn:
+                with closing(copy.log):
+                    copy.log.reset(start)
+                copy = plan.open_replica(start.lsn)
+            self._copies.append(copy)
+        counts = self._topic.partitions, self._target
+        self._division = Division(self.parent.partition, *counts, start.offset)
+        self._division.end_lsn = start.lsn
+        self.end_lsn = start.lsn
+
+    def _copy(self, log: Log, start_lsn: int, stop_lsn: int) -> int:
+        """Append the next records to every copy, and return their size."""
+        assert self._division is not None
+        raw = log.raw(start_lsn, _STEP_BYTES, stop_lsn)
+        log.release_files()
+        if any(copy.log.spendable(emergency=False) < len(raw) for copy in self._copies):
+            raise DiskFull("only the reserve is left")
+        # From here on, an error leaves the copies with different ends, so they must begin anew.
+        self.end_lsn = None
+        self._mark()
+        for copy in self._copies:
+            records = copy.log.copy(raw, is_scratch=True)
+            if copy.log.end_lsn < start_lsn + len(raw):
+                raise DiskFull("the disk is full")
+            for record in records:
+                copy.state.apply(record)
+            copy.state.timers.place()
+            if copy.state.applied_lsn - copy.state.saved_lsn >= _SAVE_BYTES:
+                copy.log.sync()
+                copy.state.save()
+        self._division.add(records)
+        self.end_lsn = start_lsn + len(raw)
+        return len(raw)
+
+    def _mark(self) -> None:
+        if not self._is_marked:
+            self._is_marked = True
+            for child in self.children:
+                mark_for_removal(self._env.disk, self._opener.data_dir, child)
+
+    def _make_durable(self) -> None:
+        for copy in self._copies:
+            copy.log.sync()
+        if self._is_marked:
+            for child in self.children:
+                unmark(self._env.disk, self._opener.data_dir, child)
+            self._is_marked = False
+
+    def _hand_over(self) -> None:
+        self._make_durable()
+        for copy in self._copies:
+            if copy.log.has_space():
+                copy.state.save()
+        self._close()
+
+    def _close(self) -> None:
+        while self._copies:
+            self._copies.pop().log.close()
