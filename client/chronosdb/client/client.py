@@ -18,6 +18,7 @@ from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.group_events import group_events, retry_now
 from chronosdb.client.administration.schedules import Schedules
+from chronosdb.client.administration.splitting import wait_for_split
 from chronosdb.client.administration.webhooks import Webhooks
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.commits import CommitSender
@@ -78,6 +79,7 @@ from chronosdb.common.arguments import (
     check_text,
     due_time,
     span_ms,
+    split_pause_ms,
     time_ms,
 )
 from chronosdb.common.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
@@ -116,6 +118,7 @@ from chronosdb.wire.messages import (
     GroupMove,
     GroupSummary,
     NodeStats,
+    SplitStatus,
     TopicInfo,
 )
 
@@ -216,6 +219,59 @@ class Client:
         if warning := window_warning(name, changes, reply.topic.settings):
             warnings.warn(warning, RetentionWarning, stacklevel=2)
         return reply.topic
+
+    async def split_topic(
+        self,
+        name: str,
+        partitions: int,
+        *,
+        max_pause: Duration | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: Callable[[SplitStatus], None] | None = None,
+    ) -> SplitStatus:
+        """Multiply a topic's partitions while it is in use. Its events, ids and groups carry over.
+
+        The split goes on if this call is interrupted. Call again to wait for it.
+
+        Args:
+            name: The topic.
+            partitions: The new count: the present one times a power of two.
+            max_pause: How long deliveries may wait for the running jobs to end; a minute by
+                default. If a job runs for longer, the split is given up.
+            dry_run: Only check the split, and return how many bytes it would copy.
+            wait: Return when the split has ended, instead of when it has begun.
+            on_progress: Called with the status while this waits.
+
+        Raises:
+            NotFound: no such topic.
+            InvalidArgument: the topic cannot have this many partitions.
+            Conflict: the split was refused, given up or cancelled. The topic is as it was.
+        """
+        check_name("topic", name)
+        check_count("partitions", partitions, 1, 2**31 - 1)
+        request = m.SplitTopic(0, name, partitions, split_pause_ms(max_pause), bool(dry_run))
+        status = (await self._cluster.call(request)).split
+        if wait and not dry_run:
+            status = await wait_for_split(self._cluster, status, on_progress)
+            await self._topics.describe(name)
+        return status
+
+    async def split_status(self, name: str) -> SplitStatus:
+        """Return the status of a topic's present or last split.
+
+        Raises:
+            NotFound: no such topic.
+        """
+        return (await self._cluster.call(m.DescribeSplit(0, check_name("topic", name)))).split
+
+    async def cancel_split(self, name: str) -> SplitStatus:
+        """Give up a topic's split and delete its copies. A split that is committed stays.
+
+        Raises:
+            NotFound: no such topic.
+        """
+        return (await self._cluster.call(m.CancelSplit(0, check_name("topic", name)))).split
 
     async def topics(self) -> list[TopicInfo]:
         """Return all topics, sorted by name."""
@@ -541,8 +597,8 @@ class Client:
             NotFound: no such topic.
         """
         selection = self._pending_filter(topic, start, end, key)
-        partitions = (await self._topics.describe(topic)).partitions
-        async for event in list_pending(self._cluster, selection, partitions):
+        listing = partial(list_pending, self._cluster, selection)
+        async for event in self._topics.listed(topic, listing):
             yield event
 
     async def count_pending(
@@ -558,8 +614,7 @@ class Client:
         Arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
-        partitions = (await self._topics.describe(topic)).partitions
-        return await count_pending(self._cluster, selection, partitions)
+        return await self._topics.read_all(topic, partial(count_pending, self._cluster, selection))
 
     async def cancel(
         self,
@@ -634,11 +689,10 @@ class Client:
         even if that fails halfway. Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
-        partitions = (await self._topics.describe(topic)).partitions
         period = period or CancelPeriod()
         total, _ = await bulk.cancel(
             self._cluster.call,
-            partial(walk, partitions),
+            partial(walk, self._topics, topic, is_dry=bool(dry_run)),
             selection,
             queued=queued,
             retries=retries,
@@ -689,10 +743,9 @@ class Client:
         selection = self._pending_filter(topic, start, end, key)
         since_ms = None if since is None else time_ms("since", since, self._seams.now_ms)
         until_ms = None if until is None else time_ms("until", until, self._seams.now_ms)
-        partitions = (await self._topics.describe(topic)).partitions
         result, _ = await bulk.restore(
             self._cluster.call,
-            partial(walk, partitions),
+            partial(walk, self._topics, topic, is_dry=bool(dry_run)),
             selection,
             kind=kind,
             since_ms=since_ms,
@@ -841,9 +894,8 @@ class Client:
             NotFound: no such topic.
         """
         options = ReplayOptions(check_name("topic", topic), "fired", None, None, None, None)
-        partitions = (await self._topics.describe(topic)).partitions
         async with open_tail(
-            self._cluster, self._tasks, lambda: next(self._streams), options, partitions
+            self._cluster, self._topics, self._tasks, lambda: next(self._streams), options
         ) as events:
             yield events
 
@@ -1101,8 +1153,8 @@ class Client:
             NotFound: no such topic or group.
         """
         check_name("group", group)
-        partitions = (await self._topics.describe(check_name("topic", topic))).partitions
-        async for event in group_events(self._cluster, topic, group, partitions, state):
+        listing = partial(group_events, self._cluster, check_name("topic", topic), group, state)
+        async for event in self._topics.listed(topic, listing):
             yield event
 
     async def retry_now(
@@ -1114,8 +1166,7 @@ class Client:
             NotFound: no such topic or group.
         """
         check_name("group", group)
-        partitions = (await self._topics.describe(check_name("topic", topic))).partitions
-        return await retry_now(self._cluster, topic, group, partitions, ids)
+        return await retry_now(self._cluster, self._topics, check_name("topic", topic), group, ids)
 
     async def reset_group(
         self,

@@ -11,8 +11,10 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
+from chronosdb.client.topics import Topics
 from chronosdb.common.bulk import PendingFilter, Step
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 
@@ -49,15 +51,24 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
     return sum(reply.count for reply in await cluster.call_each(requests))
 
 
-async def walk(partitions: int, step: Step) -> None:
+async def walk(topics: Topics, topic: str, step: Step, *, is_dry: bool) -> None:
     """Call `step` for every page of each partition, one partition after another.
 
     `step` returns the place at which its partition's next page begins, or None after the last page.
+
+    Raises:
+        Conflict: the topic was split during a dry run, which would then count some events twice.
     """
-    for partition in range(partitions):
-        after = await step(partition, None)
-        while after is not None:
-            after = await step(partition, after)
+
+    async def visit(partitions: range) -> None:
+        if is_dry and partitions.start:
+            raise Conflict(f"topic {topic!r} was split during this dry run: repeat it")
+        for partition in partitions:
+            after = await step(partition, None)
+            while after is not None:
+                after = await step(partition, after)
+
+    await topics.change_all(topic, visit)
 
 
 class _Cursor:

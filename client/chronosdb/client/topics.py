@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import TypeVar
 
 import anyio
@@ -11,7 +11,7 @@ import anyio
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import NotFound
+from chronosdb.wire.errors import Conflict, NotFound
 
 T = TypeVar("T")
 
@@ -46,9 +46,9 @@ class Topics:
     async def routed(self, name: str, request: Callable[[int], Awaitable[T]]) -> T:
         """Call the function `request` with the topic's partition count, and return its result.
 
-        If the topic was recreated with another count, `request` is called again with the new count.
-        That is safe: anything the first call stored was deleted with the old topic, or is
-        deduplicated by message id.
+        If the topic was split, or recreated with another count, `request` is called again with the
+        new count. That is safe: anything the first call stored is deduplicated by message id, or was
+        deleted with the old topic.
 
         Raises:
             NotFound: no such topic.
@@ -68,6 +68,42 @@ class Topics:
             if await self.partitions(name) == partitions:
                 # A node does not know the new topic yet.
                 await anyio.sleep(next(delays_s))
+
+    async def recount(self, name: str, partitions: int) -> int:
+        """Return a topic's count after work on its `partitions`, which a split may have multiplied."""
+        if not self._cluster.supports(m.SplitTopic):
+            return partitions
+        reply = await self._cluster.call(m.DescribeTopic(0, name), Partition(name, 0))
+        return max(partitions, reply.topic.partitions)
+
+    async def read_all(self, name: str, read: Callable[[int], Awaitable[T]]) -> T:
+        """Call `read` with the partition count, and again if the topic is split meanwhile."""
+        partitions = (await self.describe(name)).partitions
+        while True:
+            result = await read(partitions)
+            if partitions == (partitions := await self.recount(name, partitions)):
+                return result
+
+    async def change_all(self, name: str, change: Callable[[range], Awaitable[object]]) -> None:
+        """Call `change` with all partitions, and then with any that a split has added meanwhile."""
+        done = 0
+        partitions = (await self.describe(name)).partitions
+        while done < partitions:
+            await change(range(done, partitions))
+            done = partitions
+            partitions = await self.recount(name, done)
+
+    async def listed(self, name: str, rows: Callable[[int], AsyncIterator[T]]) -> AsyncIterator[T]:
+        """Yield what `rows` yields for the partition count.
+
+        Raises:
+            Conflict: the topic was split meanwhile, so some rows may be missing.
+        """
+        partitions = (await self.describe(name)).partitions
+        async for row in rows(partitions):
+            yield row
+        if partitions != await self.recount(name, partitions):
+            raise Conflict(f"topic {name!r} was split during this listing: list it again")
 
     async def renew(self, name: str, error: NotFound) -> None:
         """Refresh a topic's cached partition count after a request failed with `error`.

@@ -76,11 +76,11 @@ def _cursor(data: bytes) -> Feature:
     for text in (data.decode(errors="replace"), urlsafe_b64encode(data).decode().rstrip("=")):
         for listing in _LISTINGS:
             try:
-                places = listing._decode(text, range(4))
+                places = listing._decode(text, range(4), 4)
             except InvalidArgument as error:
                 features.append(error_feature(error))
                 continue
-            assert listing._decode(paging._encode(places), range(4)) == places
+            assert listing._decode(paging._encode(places, 4), range(4), 4) == places
             features.append(len(places))
     return tuple(features)
 

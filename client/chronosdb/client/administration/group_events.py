@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from uuid import UUID
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import GroupEvent, page_events
+from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.errors import InvalidArgument
@@ -17,7 +18,7 @@ from chronosdb.wire.text import quoted
 
 
 async def group_events(
-    cluster: Cluster, topic: str, group: str, partitions: int, state: str | None
+    cluster: Cluster, topic: str, group: str, state: str | None, partitions: int
 ) -> AsyncIterator[GroupEvent]:
     """Yield a group's events in `state`, one partition after another."""
     if state not in {None, "running", "retrying"}:
@@ -36,26 +37,28 @@ async def group_events(
 
 
 async def retry_now(
-    cluster: Cluster, topic: str, group: str, partitions: int, ids: Iterable[MessageId] | None
+    cluster: Cluster, topics: Topics, topic: str, group: str, ids: Iterable[MessageId] | None
 ) -> int:
     """Make a group's waiting retries due, all or those of `ids`, and return their number."""
     if isinstance(ids, str | bytes | UUID):
         raise TypeError("ids must be a list of ids, not one id")
-    requests = [m.RetryNow(0, topic, index, group, None, 0) for index in range(partitions)]
+    parts: Sequence[list[bytes] | None] = [None]
     if ids is not None:
         raw = list(dict.fromkeys(map(check_message_id, ids)))
-        requests = [
-            m.RetryNow(0, topic, index, group, raw[at : at + MAX_RETRY_IDS], 0)
-            for at in range(0, len(raw), MAX_RETRY_IDS)
-            for index in range(partitions)
-        ]
+        parts = [raw[at : at + MAX_RETRY_IDS] for at in range(0, len(raw), MAX_RETRY_IDS)]
     total = 0
-    while requests:
-        replies = await cluster.call_each(requests)
-        total += sum(reply.count for reply in replies)
-        requests = [
-            m.RetryNow(0, topic, request.partition, group, None, reply.next)
-            for request, reply in zip(requests, replies, strict=True)
-            if reply.next is not None
-        ]
+
+    async def retry_in(partitions: range) -> None:
+        nonlocal total
+        requests = [m.RetryNow(0, topic, i, group, part, 0) for part in parts for i in partitions]
+        while requests:
+            replies = await cluster.call_each(requests)
+            total += sum(reply.count for reply in replies)
+            requests = [
+                m.RetryNow(0, topic, request.partition, group, None, reply.next)
+                for request, reply in zip(requests, replies, strict=True)
+                if reply.next is not None
+            ]
+
+    await topics.change_all(topic, retry_in)
     return total

@@ -1,4 +1,4 @@
-"""`chronos topic`: create, update, list, show, delete."""
+"""`chronos topic`: create, update, split, list, show, delete."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import click
 from chronosdb.client import TopicInfo
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
+from chronosdb.client.cli.split import split
 from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.common.arguments import ACKS
 from chronosdb.wire.limits import MAX_REPLICATION
@@ -22,7 +23,8 @@ def _parse_setting(text: str) -> tuple[str, int | str]:
     name, _, value = text.partition("=")
     if name == "partitions":
         raise ValueError(
-            "the number of partitions can be set only with `topic create --partitions`"
+            "the number of partitions can be set only with `topic create --partitions`, and raised"
+            " with `topic split`"
         )
     if name in {"self", "name", "reset"}:
         raise ValueError(f'"{name}" is not a topic setting; see --help for the list')
@@ -31,7 +33,7 @@ def _parse_setting(text: str) -> tuple[str, int | str]:
 
 @click.group(cls=Group)
 def topic() -> None:
-    """Create, update, inspect and delete topics."""
+    """Create, update, split, inspect and delete topics."""
 
 
 @topic.command()
@@ -41,7 +43,7 @@ def topic() -> None:
     type=click.IntRange(min=1),
     default=1,
     show_default=True,
-    help="Number of partitions. It cannot be changed later.",
+    help="Number of partitions. `topic split` can multiply it later.",
 )
 @click.option(
     "--replication",
@@ -106,6 +108,9 @@ def update(app: App, name: str, settings: _Settings, reset: tuple[str, ...]) -> 
         raise click.UsageError("Nothing to change: give --set NAME=VALUE or --reset NAME.")
     changes: dict[str, Any] = dict(settings)
     _show(app, app.run(lambda db: db.update_topic(name, reset=reset, **changes)))
+
+
+topic.add_command(split)
 
 
 @topic.command("list")

@@ -69,6 +69,11 @@ class Cluster:
         """Whether the client is closed."""
         return self._nodes.closed
 
+    def supports(self, kind: type[m.Message]) -> bool:
+        """Tell whether the nodes may know a kind of message; False only if one is too old for it."""
+        some = self._nodes.some
+        return some is None or some.welcome.feature_level >= kind.level
+
     # ---- requests ----------------------------------------------------------------------------
 
     async def call(self, request: m.Request[R], partition: Partition | None = None) -> R:

@@ -102,9 +102,10 @@ async def publish_events(
     columns = columns_of(events, new_ids)
     if reusing is not None and any(event.message_id is None for event in events):
         raise reusing.reuse.missing_id("every event")
-    return await topics.routed(
-        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, reusing=reusing)
+    publish = partial(
+        _publish, cluster, topic, columns, acks, stored=[], shared=shared, reusing=reusing
     )
+    return await topics.routed(topic, publish)
 
 
 async def _publish(
@@ -114,13 +115,21 @@ async def _publish(
     acks: int | None,
     partitions: int,
     *,
+    stored: list[tuple[_Piece, m.Published]],
     shared: SharedFrames,
     reusing: ReusingCall | None,
 ) -> list[PublishResult]:
-    """Publish events to a topic that is believed to have `partitions` partitions."""
+    """Publish events to a topic that is believed to have `partitions` partitions.
+
+    `stored` holds what earlier attempts have stored before a split, which is not sent again.
+    """
     pieces: list[_Piece] = []
     widest = columns.widest
-    for number, group in columns.by_partition(partitions).items():
+    groups = columns.by_partition(partitions)
+    if done := {index for piece, _ in stored for index in piece.indices}:
+        rest = ((number, [i for i in group if i not in done]) for number, group in groups.items())
+        groups = {number: group for number, group in rest if group}
+    for number, group in groups.items():
         nbytes = widest * len(group)
         if reusing is None and nbytes <= SMALL_BATCH_BYTES:
             small = SmallBatch(Partition(topic, number), partitions, acks, columns, group, nbytes)
@@ -138,13 +147,16 @@ async def _publish(
             requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes, shared.share
         )
     except ChronosError as error:
-        begun = zip((piece.indices for piece in pieces), outcomes, strict=False)
-        raise describe_failure(error, len(columns.ids), begun) from None
+        begun = [*stored, *zip(pieces, outcomes, strict=False)]
+        is_split = error.details.get("was_split", False)
+        stored[:] = [(p, one) for p, one in begun if is_split and isinstance(one, m.Published)]
+        by_index = ((piece.indices, outcome) for piece, outcome in begun)
+        raise describe_failure(error, len(columns.ids), by_index) from None
     finally:
         for piece in pieces:
             if piece.small is not None:
                 piece.small.abandoned = True
-    return _in_order(columns, pieces, responses)
+    return _in_order(columns, [*stored, *zip(pieces, responses, strict=True)])
 
 
 def partition_of(event: Event, partitions: int) -> int:
@@ -158,12 +170,19 @@ def partition_of(event: Event, partitions: int) -> int:
 async def partition_finder(cluster: Cluster, topics: Topics, topic: str) -> Callable[[Event], int]:
     """Return a function that maps an event to its partition number (0 if the topic is unknown).
 
-    The topic's partition count is fetched first, so that the mapping does not change later. A
-    change could reorder buffered events that have the same key.
+    The function keeps the first partition count that it learns, even after a split. A change could
+    reorder buffered events that have the same key.
     """
+    count = 0
     with suppress(ChronosError):
-        await topics.partitions(topic)
-    return lambda event: partition_of(event, len(cluster.leaders.all(topic)) or 1)
+        count = await topics.partitions(topic)
+
+    def find(event: Event) -> int:
+        nonlocal count
+        count = count or len(cluster.leaders.all(topic))
+        return partition_of(event, count or 1)
+
+    return find
 
 
 def _requests(
@@ -252,17 +271,17 @@ def publish_request(
 
 
 def _in_order(
-    columns: Columns, pieces: Sequence[_Piece], responses: Sequence[m.Published]
+    columns: Columns, stored: Sequence[tuple[_Piece, m.Published]]
 ) -> list[PublishResult]:
     """Merge the responses into one result per event, in the order of the call's events."""
     found = [
         results(picked(columns.message_ids, piece.indices), piece.partition, response)
-        for piece, response in zip(pieces, responses, strict=True)
+        for piece, response in stored
     ]
     if len(found) == 1:
         return found[0]
     ordered = found[0][:1] * len(columns.ids)
-    indices = chain.from_iterable(piece.indices for piece in pieces)
+    indices = chain.from_iterable(piece.indices for piece, _ in stored)
     for index, result in zip(indices, chain.from_iterable(found), strict=True):
         ordered[index] = result
     return ordered

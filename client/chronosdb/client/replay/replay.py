@@ -15,10 +15,10 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
 from chronosdb.client.replay.options import ReplayOptions
-from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
+from chronosdb.client.replay.source import Source, Wakeup, after_split, ahead_bytes, fix_end_points
 from chronosdb.client.topics import Topics
 from chronosdb.common.arguments import check_count
-from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS
 from chronosdb.wire.messages import ReplayPlace
 from chronosdb.wire.routing import candidates, likely_partitions
@@ -48,6 +48,9 @@ class Replay:
         self._next_stream = next_stream
         self._options = options
         self._follow = follow
+        self._is_following = False
+        #: The topic's partition count; 0 until iteration starts.
+        self._count = 0
         self._pace = None if speed is None else _Pace(speed)
         #: Each partition's resume point as of the last switch between partitions.
         self._places = places
@@ -106,7 +109,29 @@ class Replay:
             self._close()
 
     async def _next_source(self) -> Source | None:
-        """Return the source that has the next event, or None at the end of the replay.
+        """Return the source that has the next event, or None at the end of the replay."""
+        is_whole = self._options.partition is None
+        while True:
+            is_first = self._stages is None
+            try:
+                source = await self._next_in_stages()
+            except Conflict as error:
+                if not is_whole:
+                    raise
+                self._count, self._places = after_split(self._sources, error)
+            else:
+                # If a split came just before the streams opened, they cover only some partitions.
+                count = self._count
+                if is_first and is_whole:
+                    self._count = await self._topics.recount(self._options.topic, count)
+                if self._count == count:
+                    return source
+                for one in self._sources:
+                    one.close()
+            self._stages = None
+
+    async def _next_in_stages(self) -> Source | None:
+        """Return the source that has the next event, unless the topic has been split.
 
         With `follow`, a last stage that waits for new events begins when the stored ones are used
         up.
@@ -117,8 +142,8 @@ class Replay:
             if source is not None:
                 return source
             stages.popleft()
-            if not stages and self._follow:
-                self._follow = False
+            if not stages and self._follow and not self._is_following:
+                self._is_following = True
                 stages.append(self._following())
         return None
 
@@ -129,7 +154,9 @@ class Replay:
         merge of all partitions.
         """
         topic = await self._topics.describe(self._options.topic)
-        partitions = await self._partitions(topic.partitions)
+        self._count = max(self._count, topic.partitions)
+        self._is_following = False
+        partitions = await self._partitions(self._count)
         sequential = self._options.by == "offset"
         if len(partitions) > MAX_REPLAYS and (self._follow or not sequential):
             raise InvalidArgument(

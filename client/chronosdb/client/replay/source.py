@@ -148,9 +148,9 @@ class Source:
         self._ended = False
         self._follows = True
 
-    def follow_from_end(self) -> None:
-        """Make a closed stream follow only the events committed since it was last opened."""
-        self.opened(m.ReplayPlace(NO_CUT, self.first.until, 0, self.first.topic))
+    def follow_from(self, place: m.ReplayPlace) -> None:
+        """Make a closed stream wait for new events, beginning at `place`."""
+        self.opened(place)
         self._ended = False
         self._follows = True
 
@@ -352,3 +352,22 @@ async def _open_on_followers(cluster: Cluster, sources: Sequence[Source]) -> Non
     async with anyio.create_task_group() as tasks:
         for source, one in zip(wanted, located, strict=True):
             tasks.start_soon(source.open_on_follower, cluster, one)
+
+
+def after_split(
+    sources: Sequence[Source], error: ChronosError
+) -> tuple[int, dict[int, m.ReplayPlace]]:
+    """Close `sources`, which a split has ended. Return the new count, and where to continue.
+
+    A new partition's log begins as a copy of the one that it was split from, so that one's place is
+    valid in it. `error` is raised again if it has another cause.
+    """
+    before = error.details.get("split_from")
+    count = error.details.get("split_into")
+    if not (isinstance(before, int) and isinstance(count, int) and 0 < before < count):
+        raise error
+    for source in sources:
+        source.close()
+    places = {one.partition: one.place for one in sources}
+    inherited = ((index, places.get(index % before)) for index in range(count))
+    return count, {index: place.in_any_topic() for index, place in inherited if place}

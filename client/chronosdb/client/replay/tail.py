@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 import anyio
 from anyio.abc import TaskGroup
@@ -15,13 +15,16 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
 from chronosdb.client.replay.options import ReplayOptions
-from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
+from chronosdb.client.replay.source import Source, Wakeup, after_split, ahead_bytes, fix_end_points
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.topics import Topics
 from chronosdb.common.arguments import span_ms
-from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_REPLAYS
+from chronosdb.wire.messages.replay import NO_CUT
 
 #: The pause after a failure to reopen the streams.
 _RETRY_S: Final = 0.2
@@ -67,35 +70,43 @@ class Tail:
             raise to_error(to_failed(self._failure))
         return None
 
-    async def _read(self, merge: Merge, sources: Sequence[Source]) -> None:
+    async def _read(self, cluster: Cluster, next_stream: Callable[[], int], at: _Streams) -> None:
         """Pass events from the streams to `receive`, one at a time, until the tail ends."""
         try:
             with self._scope:
-                while source := await _next_source(merge):
-                    places = {one.partition: one.place or one.first for one in sources}
-                    event = ReplayedEvent(*merge.take(), self._options, source.first, places)
-                    self._next.append(event)
-                    self._changed.fire()
-                    while self._next:
-                        await self._changed.wait()
+                while True:
+                    try:
+                        return await self._pass_on(cluster, at)
+                    except Conflict as error:
+                        count, places = after_split(at.sources, error)
+                    at = _streams(self._options, next_stream, count)
+                    for source in at.sources:
+                        source.follow_from(places[source.partition])
         except ChronosError as error:
             self._failure = error
         finally:
             self._ended = True
             self._changed.fire()
-            for source in sources:
+            for source in at.sources:
                 source.close()
 
+    async def _pass_on(self, cluster: Cluster, at: _Streams) -> None:
+        merge = Merge(cluster, at.sources, at.wakeup, strict=False)
+        while source := await _next_source(merge):
+            places = {one.partition: one.place or one.first for one in at.sources}
+            self._next.append(ReplayedEvent(*merge.take(), self._options, source.first, places))
+            self._changed.fire()
+            while self._next:
+                await self._changed.wait()
 
-@asynccontextmanager
-async def open_tail(
-    cluster: Cluster,
-    tasks: TaskGroup,
-    next_stream: Callable[[], int],
-    options: ReplayOptions,
-    partitions: int,
-) -> AsyncIterator[Tail]:
-    """Ask the leaders where their partitions end now, and yield a `Tail` that starts there."""
+
+class _Streams(NamedTuple):
+    sources: list[Source]
+    wakeup: Wakeup
+
+
+def _streams(options: ReplayOptions, next_stream: Callable[[], int], partitions: int) -> _Streams:
+    """Return a closed source for each partition. Raises InvalidArgument if there are too many."""
     if partitions > MAX_REPLAYS:
         raise InvalidArgument(
             f"a tail reads at most {MAX_REPLAYS} partitions, and topic {options.topic!r} has"
@@ -107,13 +118,31 @@ async def open_tail(
         Source(options, number, None, next_stream=next_stream, wakeup=wakeup, ahead_bytes=ahead)
         for number in range(partitions)
     ]
-    await fix_end_points(cluster, sources)
+    return _Streams(sources, wakeup)
+
+
+@asynccontextmanager
+async def open_tail(
+    cluster: Cluster,
+    topics: Topics,
+    tasks: TaskGroup,
+    next_stream: Callable[[], int],
+    options: ReplayOptions,
+) -> AsyncIterator[Tail]:
+    """Ask the leaders where their partitions end now, and yield a `Tail` that starts there."""
+
+    async def find_ends(partitions: int) -> _Streams:
+        streams = _streams(options, next_stream, partitions)
+        await fix_end_points(cluster, streams.sources)
+        return streams
+
+    at = await topics.read_all(options.topic, find_ends)
     if cluster.closed:
         raise client_closed()
-    for source in sources:
-        source.follow_from_end()
+    for source in at.sources:
+        source.follow_from(m.ReplayPlace(NO_CUT, source.first.until, 0, source.first.topic))
     tail = Tail(options)
-    tasks.start_soon(tail._read, Merge(cluster, sources, wakeup, strict=False), sources)  # noqa: SLF001
+    tasks.start_soon(tail._read, cluster, next_stream, at)  # noqa: SLF001
     try:
         yield tail
     finally:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import NamedTuple, Self
@@ -40,7 +40,7 @@ from chronosdb.common.reuse import check_reuse
 from chronosdb.wire.choices import AckLevel, IfPending, Mode, Until
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
-from chronosdb.wire.messages import TopicInfo
+from chronosdb.wire.messages import SplitStatus, TopicInfo
 
 
 def connect(
@@ -391,6 +391,39 @@ class SyncClient(SyncWrapper[Client]):
             **settings,
         )
         return self._bridge.call(update)
+
+    def split_topic(
+        self,
+        name: str,
+        partitions: int,
+        *,
+        max_pause: Duration | None = None,
+        dry_run: bool = False,
+        wait: bool = True,
+        on_progress: Callable[[SplitStatus], None] | None = None,
+    ) -> SplitStatus:
+        """Multiply a topic's partitions while it is in use; see `Client.split_topic`.
+
+        `on_progress` is called in the client's own thread, and must not call the client.
+        """
+        split = partial(
+            self._wrapped.split_topic,
+            name,
+            partitions,
+            max_pause=max_pause,
+            dry_run=dry_run,
+            wait=wait,
+            on_progress=on_progress,
+        )
+        return self._bridge.call(split)
+
+    def split_status(self, name: str) -> SplitStatus:
+        """Return the status of a topic's present or last split; see `Client.split_status`."""
+        return self._bridge.call(partial(self._wrapped.split_status, name))
+
+    def cancel_split(self, name: str) -> SplitStatus:
+        """Give up a topic's split; see `Client.cancel_split`."""
+        return self._bridge.call(partial(self._wrapped.cancel_split, name))
 
     @contextmanager
     def publisher(

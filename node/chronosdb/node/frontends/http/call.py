@@ -12,7 +12,7 @@ from chronosdb.node.api.service import Session
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.tasks import run_each
-from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.errors import ChronosError, NotFound
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,15 +26,26 @@ class Call:
     """One authenticated request."""
 
     def __init__(
-        self, name: str, session: Session, env: Environment, *, login_required: bool
+        self,
+        name: str,
+        session: Session,
+        env: Environment,
+        *,
+        login_required: bool,
+        may_split: bool,
     ) -> None:
         self.session = session
         self.login_required = login_required
+        #: Whether the cluster's feature level allows splits.
+        self.may_split = may_split
         self.now_ms = env.clock.cluster_ms
         self.random = env.random
         #: The header `chronos-warning` of a successful response, unless it is empty.
         self.warning = ""
         self._name = name
+        #: The topic whose `partitions` were last asked for, and their count.
+        self._topic = ""
+        self.partition_count = 0
         self._finish_at_s = trio.current_time() + _WORK_S
 
     @property
@@ -50,7 +61,32 @@ class Call:
     async def partitions(self, action: Action, topic: str) -> range:
         """Return the partition numbers of a topic on which the caller is about to act."""
         self.require(action, topic)
-        return range((await self.retry(self.session.describe_topic, topic)).topic.partitions)
+        self._topic = topic
+        self.partition_count = 0
+        await self._count()
+        return range(self.partition_count)
+
+    async def was_split(self) -> bool:
+        """Update `partition_count`, and tell whether a split has changed it."""
+        before = self.partition_count
+        if before:
+            await self._count()
+        return self.partition_count > before
+
+    async def _count(self) -> None:
+        reply = await self.retry(self.session.describe_topic, self._topic)
+        self.partition_count = reply.topic.partitions
+
+    async def routed(self, action: Action, topic: str, work: Callable[[range], Awaitable[T]]) -> T:
+        """Call `work` with a topic's partitions, and again if a leader knows of another count."""
+        backoff = Backoff(0.02, 0.5)
+        while True:
+            try:
+                return await work(await self.partitions(action, topic))
+            except NotFound as error:
+                if "partitions" not in error.details or not self.has_time:
+                    raise
+            await trio.sleep(backoff.next_s())
 
     async def retry(
         self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs

@@ -281,6 +281,16 @@ _CLUSTER: Final = {
     "reached": "Whether the node responded.",
     "settings": 'Topic settings by name. Requests also take text such as "5m", "10GB" or "all".',
     "severity": "How urgent the problem is.",
+    "NewSplit.dry_run": "Only check the split, and report how much it would copy.",
+    "NewSplit.max_pause": "How long deliveries may wait for the running jobs. Default: a minute.",
+    "NewSplit.partitions": "The new number of partitions: the present one times a power of two.",
+    "SplitStatus.copied_bytes": "How much the nodes have copied.",
+    "SplitStatus.detail": "What the split waits for, or why it failed.",
+    "SplitStatus.phase": (
+        'One of "none", "planned", "copying", "draining", "sealing", "opening", "done" and "failed".'
+    ),
+    "SplitStatus.target": "The number of partitions that the split leads to.",
+    "SplitStatus.total_bytes": "How much the nodes have to copy in all.",
     "silent_ms": "The age of the node's last heartbeat; null if unknown.",
     "topic": "The topic's name.",
     "topics": "The topics.",

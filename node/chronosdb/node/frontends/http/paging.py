@@ -1,6 +1,7 @@
 """Merges the sorted listings of a topic's partitions into pages.
 
-A cursor holds each partition's resume point, so any node can serve the next page.
+A cursor holds each partition's resume point, so any node can serve the next page. After a split, a new
+partition continues at the point of the one that it was split from, whose log it began with.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import trio
 
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.messages import ReplayPlace
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: A resume point within one partition.
@@ -75,7 +77,23 @@ class Listing(Generic[Place]):
         limit: int,
     ) -> tuple[list[T], str | None]:
         """Return up to `limit` events in order, and the cursor of the next page if there is one."""
-        places = self._decode(cursor, partitions)  # Finished partitions are absent.
+        places = self._decode(cursor, partitions, call.partition_count)
+        count = call.partition_count
+        while True:
+            events, rest = await self._merge(call, dict(places), read, limit)
+            if len(partitions) < count or not await call.was_split():
+                return events, _encode(rest, _noted_count(call))
+            places = _inherited(places, count, count := call.partition_count)
+            partitions = range(count)
+
+    async def _merge(
+        self,
+        call: Call,
+        places: dict[int, Place | None],
+        read: Callable[[int, Place | None], Awaitable[Chunk[Place, T]]],
+        limit: int,
+    ) -> tuple[list[T], dict[int, Place | None]]:
+        """Read one page, and advance `places` past it. Finished partitions are absent from them."""
         heap: list[tuple[int, int, Chunk[Place, T]]] = []
 
         def advance(partition: int, chunk: Chunk[Place, T]) -> bool:
@@ -110,7 +128,7 @@ class Listing(Generic[Place]):
                 proceed = call.has_time and await fill(partition)
             if not len(events) % _ROWS_PER_TURN:
                 await trio.lowlevel.checkpoint()
-        return events, _encode(places)
+        return events, places
 
     async def walk(
         self,
@@ -120,7 +138,7 @@ class Listing(Generic[Place]):
         cursor: str,
     ) -> str | None:
         """Repeat `step` on each partition until it returns None. Return a cursor if time runs out."""
-        places = self._decode(cursor, partitions)
+        places = self._decode(cursor, partitions, call.partition_count)
         first = True
 
         async def finish(partition: int) -> None:
@@ -132,22 +150,48 @@ class Listing(Generic[Place]):
                     del places[partition]
                 await trio.lowlevel.checkpoint()
 
-        await each(places, finish)
-        return _encode(places)
+        while True:
+            began = dict(places)
+            count = call.partition_count
+            await each(places, finish)
+            if not await call.was_split():
+                return _encode(places, _noted_count(call))
+            new = _inherited(began, count, call.partition_count)
+            places = {index: place for index, place in new.items() if index >= count} | places
 
-    def _decode(self, cursor: str, partitions: Sequence[int]) -> dict[int, Place | None]:
+    def _decode(
+        self, cursor: str, partitions: Sequence[int], count: int
+    ) -> dict[int, Place | None]:
         if not cursor:
             return dict.fromkeys(partitions)
         try:
             places: dict[int, Place | None] = self._decoder.decode(urlsafe_b64decode(cursor + "=="))
         except (*UNREADABLE, ValueError):
             places = {}
+        if (before := -min(places, default=0)) > 0:
+            del places[-before]
+            if before < count == len(partitions):
+                places = _inherited(places, before, count)
         if not places or not places.keys() <= set(partitions):
             raise InvalidArgument("invalid cursor: pass the `next` of this listing's previous page")
         return places
 
 
-def _encode(places: dict[int, Any]) -> str | None:
-    return (
-        urlsafe_b64encode(msgspec.msgpack.encode(places)).decode().rstrip("=") if places else None
-    )
+def _inherited(places: dict[int, Any], before: int, after: int) -> dict[int, Any]:
+    """Return the resume points after a split from `before` to `after` partitions."""
+
+    def inherit(place: Any) -> Any:
+        return place.in_any_topic() if isinstance(place, ReplayPlace) else place
+
+    return {i: inherit(places[i % before]) for i in range(after) if i % before in places}
+
+
+def _noted_count(call: Call) -> int:
+    """Return the partition count to put into a cursor, or 0: nodes that cannot split refuse one."""
+    return call.partition_count if call.may_split else 0
+
+
+def _encode(places: dict[int, Any], count: int) -> str | None:
+    """Encode a cursor. The partition count becomes a negative key."""
+    raw = msgspec.msgpack.encode(places | ({-count: None} if count else {}))
+    return urlsafe_b64encode(raw).decode().rstrip("=") if places else None

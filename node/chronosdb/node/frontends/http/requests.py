@@ -78,7 +78,10 @@ class Requests:
                 arguments = endpoint.arguments(*_url_parameters(request), body)
                 name = endpoint.handler.__name__
                 login_required = self._service.requires_login
-                call = Call(name, session, self._env, login_required=login_required)
+                may_split = self._service.feature_level >= m.SplitTopic.level
+                call = Call(
+                    name, session, self._env, login_required=login_required, may_split=may_split
+                )
                 with trio.move_on_after(endpoint.timeout_s):
                     result = await _first_of(
                         partial(self._handle, endpoint, request, call, arguments),

@@ -155,10 +155,10 @@ async def find_one(
     call: Call, topic: str, message_id: str, key: bytes | None
 ) -> tuple[int, int, m.GetReply]:
     """Return an event's partition, the topic's partition count, and the event. Raises NotFound."""
-    partitions = await call.partitions(Action.READ, topic)
-    if not (found := await _find(call, topic, partitions, message_id, key)):
+    find = partial(_find, call, topic, message_id, key)
+    if not (found := await call.routed(Action.READ, topic, find)):
         raise _unknown(topic, message_id)
-    return found[0][0], len(partitions), found[0][1]
+    return found[0][0], call.partition_count, found[0][1]
 
 
 def reply_fields(
@@ -176,7 +176,7 @@ def reply_fields(
 
 
 async def _find(
-    call: Call, topic: str, partitions: range, message_id: str, key: bytes | None
+    call: Call, topic: str, message_id: str, key: bytes | None, partitions: range
 ) -> list[tuple[int, m.GetReply]]:
     """Return the partition and the stored event of each match."""
     raw_id = check_message_id(message_id)
@@ -205,15 +205,17 @@ async def _change(
     """Apply a change to each match, and return the outcome. Raises NotFound."""
     session = call.session
     raw_id = check_message_id(message_id)
-    partitions = await call.partitions(Action.CHANGE, topic)
-    count = len(partitions)
     read = Permission(Action.READ, Resource(Kind.TOPIC, topic))
-    if session.policy.allows(session.principal, read):
-        targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
-    else:
-        targets = IdSearch(key, raw_id, count).unverified
-    own = partial(change, partitions=count, key=key)
-    outcomes = await each(targets, lambda p: call.retry(own, topic, p, raw_id))
+
+    async def change_in(partitions: range) -> list[Outcome]:
+        if session.policy.allows(session.principal, read):
+            targets = [p for p, _ in await _find(call, topic, message_id, key, partitions)]
+        else:
+            targets = IdSearch(key, raw_id, len(partitions)).unverified
+        own = partial(change, partitions=len(partitions), key=key)
+        return await each(targets, lambda p: call.retry(own, topic, p, raw_id))
+
+    outcomes = await call.routed(Action.CHANGE, topic, change_in)
     outcome: Outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
     if outcome == "not_found":
         raise _unknown(topic, message_id)

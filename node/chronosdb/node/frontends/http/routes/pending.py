@@ -180,7 +180,11 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
     async def count(partition: int) -> int:
         return (await call.session.on_leader(m.CountPending(0, topic, partition, *criteria))).count
 
-    return Count(sum(await each(partitions, lambda partition: call.retry(count, partition))))
+    while True:
+        counts = await each(partitions, lambda partition: call.retry(count, partition))
+        if not await call.was_split():
+            return Count(sum(counts))
+        partitions = range(call.partition_count)
 
 
 @routes.post("/topics/{topic}/cancel")

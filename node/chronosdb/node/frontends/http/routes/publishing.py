@@ -175,18 +175,14 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
 
 
 async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> list[Published]:
-    count = len(await call.partitions(Action.PUBLISH, topic))
+    call.require(Action.PUBLISH, topic)
     try:
         call.session.policy.charge(0)
     except Overloaded as error:
         raise HttpError(429, error.code, error.message) from None
-    rows = [item.row for item in items]
-    routed = defaultdict[int, list[int]](list)
-    for index, row in enumerate(rows):
-        routed[partition_for(row.key or None, row.message_id, count)].append(index)
     results: dict[int, Published] = {}
     now_ms = call.now_ms()
-    dues = [_latest_due_ms(item, now_ms) for item in items]
+    routed = defaultdict[int, list[int]](list)
 
     async def store(partition: int) -> None:
         for indices in _batches(items, routed[partition]):
@@ -194,22 +190,31 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
             send = _operation(call, some, now_ms)
             batch = encode_batch([item.row for item in some])
             acks = check_acks(some[0].acks)
+            count = call.partition_count
             attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
             done = await (call.retry(attempt) if retry else attempt())
-            for n, i in enumerate(indices):
-                due = None if done.duplicates[n] else dues[i]
+            for n, (i, item) in enumerate(zip(indices, some, strict=True)):
+                due = None if done.duplicates[n] else _latest_due_ms(item, now_ms)
                 placement = done.offsets[n], done.duplicates[n], done.states[n]
-                results[i] = Published(rows[i].message_id.decode(), partition, *placement, due)
+                results[i] = Published(item.row.message_id.decode(), partition, *placement, due)
+
+    async def store_rest(partitions: range) -> None:
+        count = len(partitions)
+        routed.clear()
+        for i, (row, *_) in enumerate(items):
+            if i not in results:
+                routed[partition_for(row.key or None, row.message_id, count)].append(i)
+        await (each(routed, store) if retry else _try_each(routed, store, count))
 
     try:
-        await (each(routed, store) if retry else _try_each(routed, store, count))
+        await call.routed(Action.PUBLISH, topic, store_rest)
     except ChronosError as error:
         stored = sorted(results)
         error.details = error.details | {"stored": stored}
         if stored:
             error.details["results"] = [results[index] for index in stored]
         raise
-    return [results[index] for index in range(len(rows))]
+    return [results[index] for index in range(len(items))]
 
 
 async def _try_each(

@@ -6,11 +6,12 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.common.arguments import check_reset, check_settings
+from chronosdb.common.arguments import check_reset, check_settings, split_pause_ms
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
+    Duration,
     Input,
     Name,
     one_of,
@@ -35,6 +36,14 @@ class TopicChange(Input):
     """The settings to change. Null restores a setting's default."""
 
     settings: Annotated[dict[Name, _Setting | None], Meta(max_length=64)]
+
+
+class NewSplit(Input):
+    """The new partition count, and how long deliveries may wait for the running jobs."""
+
+    partitions: Annotated[int, Meta(ge=1, le=2**31 - 1)]
+    max_pause: Duration | None = None
+    dry_run: bool = False
 
 
 class Partitions(Struct):
@@ -81,6 +90,29 @@ async def list_partitions(call: Call, topic: Name) -> Partitions:
     """List the leader and replicas of each partition."""
     await call.partitions(Action.DESCRIBE, topic)
     return Partitions((await call.session.describe_cluster(topic)).topic)
+
+
+@routes.post("/topics/{topic}/split")
+async def split_topic(call: Call, topic: Name, body: NewSplit) -> m.SplitStatus:
+    """Begin to multiply a topic's partitions while it is in use. With `dry_run`, only check that.
+
+    It is safe to repeat. Get the split until its `phase` is "done" or "failed".
+    """
+    pause_ms = split_pause_ms(body.max_pause)
+    split = call.session.split_topic
+    return await call.retry(split, topic, body.partitions, pause_ms, dry_run=body.dry_run)
+
+
+@routes.get("/topics/{topic}/split")
+async def get_split(call: Call, topic: Name) -> m.SplitStatus:
+    """Get the status of a topic's present or last split."""
+    return await call.retry(call.session.describe_split, topic)
+
+
+@routes.delete("/topics/{topic}/split")
+async def cancel_split(call: Call, topic: Name) -> m.SplitStatus:
+    """Give up a topic's split, unless it has been committed."""
+    return await call.retry(call.session.cancel_split, topic)
 
 
 def _numbers(settings: dict[str, _Setting]) -> dict[str, int]:
