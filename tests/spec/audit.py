@@ -87,9 +87,9 @@ async def fired(world, model):
         async for one in world.db.replay(TOPIC, by="fired")
     ]
     events = {
-        (event.partition, position, event.offset): event
+        (event.partition, event.position, event.offset): event
         for fired in model.fired
-        for position, event in enumerate(fired)
+        for event in fired
         if not event.erased
     }
     expect("replay by fired", [one for one in found if one not in events], [])
@@ -110,18 +110,21 @@ async def fetched(world, model, partition):
     """Check what a Kafka consumer reads from the start of a partition."""
     found = {}
     events = model.fired[partition]
-    offset = next((n for n, event in enumerate(events) if not event.removable), len(events))
+    end = model.end_position(partition)
+    offset = next((event.position for event in events if not event.removable), end)
     async with world.kafka(partition) as raw:
-        while offset < len(events):
+        while offset < end:
             result = await raw.fetch(offset, partition=partition)
-            expect("fetch", (result.error_code, result.high_watermark), (0, len(events)))
+            expect("fetch", (result.error_code, result.high_watermark), (0, end))
             values = {one.offset: one.value or b"" for one in records_in(result.records or b"")}
             found |= values
             offset = max(offset, *values, 0) + 1
-    for position, event in enumerate(events):
+    for event in events:
         is_hidden = event.erased or event.only_for or model.is_expired(event)
         allowed = {None} if is_hidden else {event.content.payload}
-        expect("fetch", found.get(position), allowed | {None} if event.removable else allowed)
+        value = found.pop(event.position, None)
+        expect("fetch", value, allowed | {None} if event.removable else allowed)
+    expect("fetch of moved events", found, {})
 
 
 async def letters(world, model):

@@ -97,6 +97,12 @@ class Native:
         except Conflict:
             return "conflict"
 
+    async def begin_split(self, partitions, pause_s):
+        await self._call("split_topic", partitions, max_pause=pause_s, wait=False)
+
+    async def split_phase(self):
+        return (await self._call("split_status")).phase
+
     async def get(self, message_id, key):
         event = await self._call("get", message_id, key=key)
         return event and (event.partition, event.offset, event.state, event.payload)
@@ -218,6 +224,12 @@ class Http:
     async def delete_topic(self):
         status, _ = await self.send("DELETE", "", may_fail={409})
         return "conflict" if status == 409 else None
+
+    async def begin_split(self, partitions, pause_s):
+        await self.send("POST", "/split", body={"partitions": partitions, "max_pause": pause_s})
+
+    async def split_phase(self):
+        return (await self.send("GET", "/split"))[1]["phase"]
 
     async def get(self, message_id, key):
         status, event = await self.send(

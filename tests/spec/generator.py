@@ -63,6 +63,8 @@ MAX_WAITS = (0.6, 1.8, 1.8, 2.4)
 LONG_WAIT = 3.9
 #: Mutants rely on the programs of the seeds up to this one, which therefore leave out these steps.
 FIXED_SEEDS = 100
+#: From this seed on, every program may split its topic. Below it, three in ten may.
+SPLIT_SEEDS = 10**9
 LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
 _CALLS = ("native", "blocking", "http")
 
@@ -134,6 +136,9 @@ class Generator:
         self._aside = Random(f"{seed} aside")
         self._outages = Random(f"{seed} outages")
         self._outage_share = 0.1 if seed > FIXED_SEEDS else 0
+        self._splits = Random(f"{seed} splits")
+        has_splits = seed >= SPLIT_SEEDS or (seed > FIXED_SEEDS and self._splits.random() < 0.3)
+        self._split_share = 0.06 if has_splits else 0
         self._has_schedules = seed % 2 == 1
         self._lost = count(1000)
         self._by_id = cycle((True, False))
@@ -173,6 +178,8 @@ class Generator:
                 yield "step_clock", self._step_clock()
             if rules.held and self._outages.random() < self._outage_share:
                 yield "restart_proxy", {"seconds": self._outages.choice((0, 1, 4))}
+            if self._splits.random() < self._split_share:
+                yield "split", self._split()
 
     def _applies(self, name):
         model = self._model
@@ -189,7 +196,7 @@ class Generator:
             "repeat": self._published,
             "restore": any(one.state == "cancelled" for one in model.events),
             "flood": "flood" in self._theme.steps,
-            "limit_pending": model.settings.partitions == 1,
+            "limit_pending": len(model.logs) == 1,
         }
         return bool(needs.get(name, name == "publish" or model.events))
 
@@ -203,7 +210,7 @@ class Generator:
         return self._model.now + self._pick(0.5, 0.5, 1.5, 4.5, 30.5)
 
     def _partition(self):
-        return self._random.randrange(self.settings.partitions)
+        return self._random.randrange(len(self._model.logs))
 
     def _group(self):
         return self._pick(*self._model.groups or GROUPS)
@@ -441,8 +448,12 @@ class Generator:
             step["catch_up"] = pick(("all", "all", "latest", "none"))
         return step
 
+    def _split(self):
+        choice = self._splits.choice
+        return {"via": choice(_CALLS), "factor": choice((2, 2, 4)), "waits": choice((1, 1, 0)) > 0}
+
     def _step_clock(self):
-        partition = self._aside.randrange(self.settings.partitions)
+        partition = self._aside.randrange(len(self._model.logs))
         return {"hours": self._aside.choice((1, 30, 50_000)), "partition": partition}
 
     def _advance(self):

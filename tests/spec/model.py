@@ -78,6 +78,8 @@ class Event:
     #: The only group that receives it, if it is a retried dead letter.
     only_for: str | None = None
     state: str = "pending"
+    #: Its number in the delivery order, once it has fired.
+    position: int | None = None
     ended: int | None = None
     #: The number of the step that cancelled it.
     cancel_step: int = 0
@@ -96,6 +98,8 @@ class Event:
     removed: bool = False
     #: A tombstone must be readable until then.
     needed_until: float = 0
+    #: A later event had taken its id before a split parted them.
+    is_shadowed: bool = False
     #: The latest due time of its replacements.
     deadline: float | None = None
 
@@ -170,6 +174,9 @@ class Model:
         self.logs = [[] for _ in range(settings.partitions)]
         #: The fired events of each partition, in delivery order.
         self.fired = [[] for _ in range(settings.partitions)]
+        #: The next offset and the next position of each partition. A split leaves gaps below them.
+        self._offsets = [0] * settings.partitions
+        self._positions = [0] * settings.partitions
         self.groups = {}
         self.letters = []
         self.max_pending = 0
@@ -190,7 +197,7 @@ class Model:
         return [event for log in self.logs for event in log]
 
     def home(self, message_id, key):
-        return zlib.crc32((key or message_id).encode()) % self.settings.partitions
+        return zlib.crc32((key or message_id).encode()) % len(self.logs)
 
     def holder(self, partition, message_id):
         """Return the event that an id names in a partition, while it is remembered."""
@@ -212,7 +219,8 @@ class Model:
 
     def _newest(self, partition, message_id):
         own = (one for one in reversed(self.logs[partition]) if not one.only_for)
-        return next((one for one in own if one.content.id == message_id), None)
+        newest = next((one for one in own if one.content.id == message_id), None)
+        return None if newest is None or newest.is_shadowed else newest
 
     def unfinished_of(self, partition, message_id):
         """Return an id's remembered, fired events that a group has yet to finish."""
@@ -383,17 +391,24 @@ class Model:
         return content.at is None and content.expires is not None and content.expires <= self.now
 
     def _store(self, content, partition, only_for=None, *, fires=True):
-        log = self.logs[partition]
         due = self.now if content.at is None else content.at
-        log.append(event := Event(content, partition, len(log), self.now, due, only_for))
+        event = self._append(content, partition, due, only_for)
         if fires:
             self._fire()
+        return event
+
+    def _append(self, content, partition, due, only_for=None):
+        event = Event(content, partition, self._offsets[partition], self.now, due, only_for)
+        self._offsets[partition] += 1
+        self.logs[partition].append(event)
         return event
 
     def _fire(self):
         for event in self.pending(end=self.now + 0.25):
             event.state = "fired"
             event.ended = self.now
+            event.position = self._positions[event.partition]
+            self._positions[event.partition] += 1
             self.fired[event.partition].append(event)
             for group in self.groups.values():
                 group.outcomes[event] = Outcome()
@@ -502,8 +517,7 @@ class Model:
             return "conflict"
         wanted = [one for one in events if one not in late]
         for event in () if dry_run else wanted:
-            log = self.logs[event.partition]
-            log.append(Event(event.content, event.partition, len(log), self.now, event.due))
+            self._append(event.content, event.partition, event.due)
         self._fire()
         return len(wanted), len(late)
 
@@ -561,6 +575,8 @@ class Model:
             outcome.state = "withdrawn"
             event.withdrawn_late |= self.is_expired(event)
         groups = self.groups.values()
+        for group in groups:  # An event that has ended may use up its key's turn.
+            group.overtaken.pop((event.partition, event.key), None)
         event.withdrawn_from += [one for one in groups if one.outcomes[event].state == "withdrawn"]
         event.withdrawn |= not any(map(_has_started, outcomes))
 
@@ -719,6 +735,10 @@ class Model:
         """End a running attempt without a failure. This is not logged."""
         if (outcome := group.outcomes[event]).state == "running":
             outcome.attempt += started
+            if not started:  # Its key gets back its turn, and the rate that it has used.
+                group.served.discard((event.partition, event.key))
+                for (partition, _), turns in group.overtaken.items():
+                    turns[event.key] -= partition == event.partition and turns[event.key] > 0
             outcome.state = "retrying" if outcome.attempt > 1 else "waiting"
 
     def retry_now(self, group, message_id):
@@ -750,6 +770,33 @@ class Model:
                 if outcome.state in UNFINISHED and (group.name, event) not in resumed:
                     outcome.attempt = outcome.logged_attempt
                     outcome.state = "waiting" if outcome.attempt == 1 else "retrying"
+
+    def split(self, factor):
+        """Multiply the partitions, which changes only the events' partition numbers (I33).
+
+        An event goes to its new home. One that a Kafka producer has placed elsewhere stays.
+        """
+        before = len(self.logs)
+        after = before * factor
+        unknown_until = self.leases_unknown_until
+        for partition in range(before):
+            self.change_leader(partition, ())
+        self.leases_unknown_until = unknown_until  # No event runs at that moment.
+        events = self.events
+        for event in events:
+            event.is_shadowed = self._newest(event.partition, event.content.id) is not event
+        for event in events:
+            checksum = zlib.crc32((event.key or event.content.id).encode())
+            if checksum % before == event.partition:
+                event.partition = checksum % after
+        self.logs = [[one for one in events if one.partition == n] for n in range(after)]
+        fired = [event for own in self.fired for event in own]
+        self.fired = [[one for one in fired if one.partition == n] for n in range(after)]
+        self._offsets *= factor
+        self._positions *= factor
+
+    def end_position(self, partition):
+        return self._positions[partition]
 
     # ---- dead letters ------------------------------------------------------------------------
 
@@ -866,6 +913,8 @@ class Model:
         if sorted(offsets) != sorted(wanted) or timers[0] != timers[1]:
             return False
         self.fired[0][first:] = [self.logs[0][offset] for offset in offsets]
+        for position, event in enumerate(self.fired[0]):
+            event.position = position
         return True
 
     def saw_fired(self, seen):

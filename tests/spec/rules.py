@@ -24,6 +24,7 @@ from tests.support.webhooks import URL
 #: The events of a flood, and the Python calls that passing over one of them may cost.
 FLOOD = 400
 CALLS_PER_EVENT = 300
+MAX_PARTITIONS = 8
 
 
 class Rules:
@@ -71,6 +72,8 @@ class Rules:
         """Run a step, and wait for what it causes in the background."""
         model = self.model
         had_effects = len(self.model.effects)
+        if "partition" in arguments:  # A shorter program may lack the split that has added it.
+            arguments = arguments | {"partition": arguments["partition"] % len(model.logs)}
         model.step += 1
         self._began_ms[model.step] = to_ms(trio.current_time() / 3600) - 10
         await getattr(self, name)(**arguments)
@@ -305,12 +308,46 @@ class Rules:
         await audit.erased(self.world, self.model)
 
     async def limit_pending(self, via, count):
-        if self.model.settings.partitions == 1:
+        if len(self.model.logs) == 1:
             await self._via(via).update_topic({"max_pending": count})
             self.model.max_pending = count
 
     async def schedule(self, **arguments):
         await self._schedules.change(**arguments)
+
+    async def split(self, via, factor, waits=True):
+        """Multiply the partitions. Running events must end first, or the split is given up (I33)."""
+        model = self.model
+        count = len(model.logs) * factor
+        if model.max_pending or model.effects or count > MAX_PARTITIONS:
+            return
+        if model.now < model.leases_unknown_until:
+            return  # The split would wait until then.
+        self._cover("split", model.events)
+        await self.world.revive()
+        running = [(g.name, one) for g in model.groups.values() for one in model.running(g)]
+        gives_up = bool(running) and not waits
+        await self._via(via).begin_split(count, 1 if gives_up else 60)
+        if running:
+            await trio.sleep(3 if gives_up else 1)
+            expect(
+                "split", await self._via(via).split_phase(), "failed" if gives_up else "draining"
+            )
+        if gives_up:
+            return
+        for name, event in running:
+            await self._consumers[name].ack(self.held.pop((name, event)))
+            model.ack(model.groups[name], event)
+
+        async def is_done():
+            expect("split", await self._via(via).split_phase(), "done")
+
+        await eventually(is_done)
+        await self.world.steady()
+        model.split(factor)
+        self.held.clear()  # Their leases have ended, and a late ack names the former partition.
+        self._epochs = await self.world.epochs()
+        await self._schedules.split(factor)
 
     # ---- groups ------------------------------------------------------------------------------
 
@@ -646,4 +683,4 @@ class Rules:
         await audit.everything(self.world, self.model)
         await self._schedules.audit()
         if fetch is not None:
-            await audit.fetched(self.world, self.model, fetch)
+            await audit.fetched(self.world, self.model, fetch % len(self.model.logs))

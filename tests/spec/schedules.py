@@ -41,6 +41,12 @@ class Schedules:
         self._model.advance(hours)
         await self.audit()
 
+    async def split(self, factor):
+        if self._has_topic:
+            db = self._world.db
+            await db.split_topic(TOPIC, (await db.topic(TOPIC)).partitions * factor)
+            await self.audit()
+
     async def audit(self):
         if self._has_topic:
             await eventually(self._compare)

@@ -259,3 +259,20 @@ def test_expired_events_take_no_room_in_the_line_of_a_limited_key():
 
 def test_a_running_event_outlasts_the_restart_of_a_proxy():
     check(publish(1), group(), RECEIVE, step("restart_proxy", seconds=4), RECEIVE, AUDIT)
+
+
+SPLIT = step("split", via="native", factor=4)
+
+
+def test_an_erasure_reaches_the_copies_of_a_refused_effect():
+    clash = publish(2, "bob", "transaction", id="e1", at=4.5, replace=True)
+    check(publish(1, at=4.5), clash, SPLIT, step("erase", via="native", key="bob"))
+
+
+def test_a_bulk_withdrawal_counts_a_moved_event_once():
+    withdraw = step("cancel_where", via="native", key=None, end=None, reach="queued")
+    check(publish(1), publish(2, "bob"), SPLIT, withdraw)
+
+
+def test_a_retry_is_listed_only_where_its_event_has_moved():
+    check(group(), publish(1), RECEIVE, nack(hours=2), SPLIT, AUDIT)
