@@ -57,6 +57,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
     "--mishaps", is_flag=True, help="Inject only wrong clocks, missing volumes and restores."
 )
 @click.option(
+    "--splits", is_flag=True, help="Also split a topic, and interrupt that in every phase."
+)
+@click.option(
     "--machines", is_flag=True, help="Add, remove and lose whole machines and racks instead."
 )
 def main(
@@ -78,6 +81,7 @@ def main(
     slow_nodes: bool,
     mishaps: bool,
     machines: bool,
+    splits: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
@@ -97,6 +101,7 @@ def main(
         slow_nodes=slow_nodes,
         mishaps=mishaps,
         machines=machines,
+        splits=splits,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -112,7 +117,7 @@ def main(
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
-    options += " --entrances" * entrances + " --machines" * machines
+    options += " --entrances" * entrances + " --machines" * machines + " --splits" * splits
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

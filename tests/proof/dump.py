@@ -37,7 +37,7 @@ from tests.proof.metadata_view import metadata_view
 _OPTIONS: Final = LogOptions()
 #: Each replica rewrites the logs of the topics of `keys.py` in its own time. The simulation's topic
 #: "entrances" has clients that the history does not record, and its own checks.
-UNDUMPED_TOPICS: Final = frozenset({"people", "people.dlq", "balances", "entrances"})
+UNDUMPED_TOPICS: Final = frozenset({"people", "people.dlq", "balances", "entrances", "growing"})
 #: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
 #: changes no delivery, and a ROSTER is judged by the second starts that it prevents.
 _BOOKKEEPING: Final = {

@@ -17,7 +17,9 @@ from tests.simulation.network import Link
 from tests.simulation.short_log import shorten_log
 from tests.simulation.sick_disk import SickDisk
 from tests.simulation.slow_node import SlowNode
+from tests.simulation.splits import INTERRUPTED, PHASES, wait_for_phase
 from tests.simulation.supervisor import DISK_CAPACITY, Supervisor
+from tests.simulation.swarm import LOSING
 from tests.simulation.world import World
 
 #: A directed link: (source host, target host).
@@ -74,6 +76,7 @@ class Nemesis:
             "clock stepped": self._step_clock,
             "clock drifts": self._drift,
             "client gone": self._client_gone,
+            INTERRUPTED: lambda: self._interrupt_split(actions),
         }
         async with trio.open_nursery() as nursery:
             for kind, every_s in self._world.swarm.faults.items():
@@ -174,6 +177,17 @@ class Nemesis:
             self._world.check_survival(synced=power or not self._world.syncs_later)
             await trio.sleep(self._rng.choice((0, 0.1, 3)))
             await self._with_all(Supervisor.start, everybody)
+
+    async def _interrupt_split(self, actions: dict[str, Callable[[], Awaitable[None]]]) -> None:
+        """Wait for some phase of a split, and then strike."""
+        world = self._world
+        kinds = ["kill", "restart", "disk full", "power cut", "crash in a call"]
+        kinds += ["kill of all", "power cut of all", "nodes partitioned"] * world.is_cluster
+        kind = self._rng.choice([one for one in kinds if not (world.syncs_later and one in LOSING)])
+        if await wait_for_phase(world, phase := self._rng.choice(PHASES), 1.5):
+            await trio.sleep(self._rng.choice((0, 0, 0.005, 0.03)))
+            self._trace.fault(f"split {phase}: {kind}")
+            await actions[kind]()
 
     async def _crash_in_a_call(self) -> None:
         power = self._rng.random() < 0.5

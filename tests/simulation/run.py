@@ -31,6 +31,7 @@ from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
 from tests.simulation.schedule_client import ScheduleClient
+from tests.simulation.splits import INTERRUPTED, SplitsWorkload
 from tests.simulation.steerer import Steerer
 from tests.simulation.swarm import SICK_DISK, SLOW_NODE, Swarm, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
@@ -78,6 +79,7 @@ def run(
     controls: bool = False,
     keys: bool = False,
     entrances: bool = False,
+    splits: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
     mishaps: bool = False,
@@ -98,6 +100,8 @@ def run(
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
             config = replace(config, keys=config.keys or keys, entrances=entrances)
+            if splits:
+                config = replace(config, splits=True, faults={**config.faults, INTERRUPTED: 0.5})
             if sick_disks:
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             if slow_nodes:
@@ -186,6 +190,9 @@ async def _scenario(world: World, trouble_s: float) -> None:
         if entrances := EntrancesWorkload(world) if world.swarm.entrances else None:
             await entrances.create(db.client)
             actors += entrances.actors
+        if growing := SplitsWorkload(world) if world.swarm.splits else None:
+            await growing.create(db.client)
+            actors += growing.actors
     async with trio.open_nursery() as living:
         workloads = [one for one in (keys, entrances) if one is not None]
         for workload in workloads:
@@ -200,7 +207,7 @@ async def _scenario(world: World, trouble_s: float) -> None:
         await ending.wait_until_quiet(publishing)
         if feeder:
             await feeder.wait_for_outputs(ending.bound_ms / 1000)
-        for workload in workloads:
+        for workload in filter(None, [*workloads, growing]):
             await workload.finish(ending.bound_ms / 1000)
         living.cancel_scope.cancel()
     if world.swarm.thorough:

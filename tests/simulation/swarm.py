@@ -117,6 +117,8 @@ class Swarm:
     keys: bool = False
     #: Whether events are also pulled over HTTP, posted to a webhook and fetched through Kafka.
     entrances: bool = False
+    #: Whether a topic is split again and again, beside the rest.
+    splits: bool = False
     #: Whether the run is one of `mishaps.py` instead.
     mishaps: bool = False
     #: Whether the run is one of `domains.py` instead.

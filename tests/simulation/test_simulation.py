@@ -123,6 +123,13 @@ def test_machines_come_and_go(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seed", soak_after(1, range(1, 7)))
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_splits_survive_faults(nodes: int, seed: int) -> None:
+    assert run(seed, trouble_s=6, nodes=nodes, splits=True).violations == ()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(2, range(12)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:

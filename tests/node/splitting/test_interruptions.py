@@ -1,0 +1,119 @@
+"""A split is refused beforehand, completes, or leaves the topic as it was."""
+
+from contextlib import suppress
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+from chronosdb.client import ChronosError, Conflict, InvalidArgument
+from tests.node.splitting.support import KEYS, drain, fill, folders
+from tests.support.in_cluster import cluster
+from tests.support.in_process import broker
+from tests.support.soak import soak
+
+
+@pytest.mark.parametrize(
+    ("wanted", "advice"), [(7, "use 6 or 12"), (1, "use 6"), (5000, "use 768")]
+)
+async def test_another_count_is_refused_with_the_nearest_valid_ones(clock, wanted, advice):
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t", 3)
+        with pytest.raises(InvalidArgument, match=f"{advice} instead"):
+            await db.split_topic("t", wanted)
+
+
+async def test_a_dry_run_reports_the_size_and_changes_nothing(site):
+    async with site() as (nodes, db):
+        await fill(db, "old")
+        await trio.sleep(1)
+        status = await db.split_topic("t", 4, dry_run=True)
+        assert status.phase == "planned"
+        assert status.total_bytes > 3 * len(nodes) * len(KEYS) * 20
+        assert (await db.split_status("t")).phase == "none"
+
+
+async def test_a_split_is_refused_without_disk_space(clock):
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await db.publish("t", b"x" * 500_000)
+        node.leave_free(100_000)
+        with pytest.raises(Conflict, match="free or add disk space"):
+            await db.split_topic("t", 2)
+
+
+async def test_a_long_job_makes_the_split_give_up(site):
+    async with site() as (nodes, db):
+        await fill(db, "job")
+        before = list(map(folders, nodes))
+        async with db.consume("t", group="g", mode="shared") as events:
+            running = await events.receive(1)
+            with pytest.raises(Conflict, match="longer max_pause"):
+                await db.split_topic("t", 2, max_pause=3)
+            assert await events.receive(1) is not None
+            await running.extend(1)
+        await trio.sleep(1)
+        assert list(map(folders, nodes)) == before
+
+
+async def test_a_cancelled_split_removes_its_copies_and_can_be_repeated(site):
+    async with site(catch_up_bytes=100_000) as (nodes, db):
+        for _ in range(6):
+            await db.publish("t", b"x" * 500_000)
+        before = list(map(folders, nodes))
+        await db.split_topic("t", 2, wait=False)
+        await trio.sleep(6)
+        status = await db.split_status("t")
+        assert 0 < status.copied_bytes < status.total_bytes / 2
+        assert (await db.cancel_split("t")).phase == "failed"
+        await trio.sleep(1)
+        assert list(map(folders, nodes)) == before
+        assert (await db.split_topic("t", 2)).partitions == 2
+
+
+async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
+    async with cluster(clock) as nodes:
+        await nodes.topic(partitions=1)
+        async with nodes.library(timeout_s=30) as db:
+            await fill(db, "old")
+            await nodes["n3"].kill()
+            await db.split_topic("t", 2)
+            await nodes["n3"].start()
+            await trio.sleep(10)
+            await db.cluster.transfer("n3", topic="t", partition=1)
+            assert len(await drain(db)) == len(KEYS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]
+)
+async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn, step):
+    async def split():
+        with suppress(ChronosError):
+            async with node.library() as db:
+                await db.split_topic("t", 4, wait=False)
+                await trio.sleep(2)
+
+    for n in count(1, step):
+        async with broker(clock, seed=n) as node:
+            async with node.library() as db:
+                await db.create_topic("t", 2)
+                await fill(db, "done")
+                await drain(db)
+                await fill(db, "due")
+                await fill(db, "later", at=node.now_ms + 600_000)
+            node.disk.cut_power_at(n)
+            reached = not await node.survives(split())
+            await node.crash(Random(n) if torn else None)
+            await node.start()
+            async with node.library() as db:
+                assert (await db.split_topic("t", 4)).phase == "done"
+                found = sorted(one.message_id for one in await drain(db))
+                assert found == sorted(f"due-{key}" for key in KEYS)
+                assert await db.count_pending("t") == len(KEYS)
+                assert all(result.duplicate for result in await fill(db, "done"))
+        if not reached:
+            break
+    assert n > 40
