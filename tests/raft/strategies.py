@@ -21,6 +21,7 @@ from chronosdb.raft import (
     EnrollNode,
     Move,
     Noop,
+    NoteDelayedRuns,
     PartitionChange,
     PauseGroup,
     PauseSchedule,
@@ -150,7 +151,7 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(ResumeSchedule, _schedules, st.integers(0, 1_000)),
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
-        st.builds(RewindSchedules, _marks),
+        st.builds(RewindSchedules, _marks) | st.builds(NoteDelayedRuns, _schedules, st.just((7,))),
         st.builds(ResumeRestore) | st.builds(Noop),
         _splits(),
     )

@@ -140,6 +140,7 @@ class Generator:
         has_splits = seed >= SPLIT_SEEDS or (seed > FIXED_SEEDS and self._splits.random() < 0.3)
         self._split_share = 0.06 if has_splits else 0
         self._has_schedules = seed % 2 == 1
+        self._has_jitter = seed > FIXED_SEEDS and seed % 4 == 3
         self._lost = count(1000)
         self._by_id = cycle((True, False))
         self._resumes = cycle((True, True, False))
@@ -446,6 +447,7 @@ class Generator:
             step["payload"] = step["name"] + pick("12")
             step["every"] = pick((1, 1, 2))
             step["catch_up"] = pick(("all", "all", "latest", "none"))
+            step |= {"jitter": 1} if self._has_jitter and step["name"] == "s" else {}
         return step
 
     def _split(self):

@@ -15,7 +15,7 @@ TOPIC = "runs"
 class Schedules:
     def __init__(self, world):
         self._world = world
-        self._model = ScheduleModel()
+        self._model = ScheduleModel(to_ms(0))
         self._has_topic = False
 
     async def change(self, via, verb, name, **fields):
@@ -28,6 +28,7 @@ class Schedules:
                 "topic": TOPIC,
                 "every": f"{fields['every']}h",
                 "start": to_ms(START),
+                "jitter": f"{fields.get('jitter', 0)}h",
             }
         call = self._http if via == "http" else self._native
         expect(
@@ -54,10 +55,14 @@ class Schedules:
     async def _compare(self):
         events = [one async for one in self._world.db.replay(TOPIC, by="fired")]
         runs = Counter((one.payload.decode(), to_hours(one.schedule_ts)) for one in events)
-        expect("runs of schedules", runs, self._model.runs)
+        expect("runs of schedules", self._sure(runs), self._sure(self._model.runs))
         listed = await self._world.api().pages("/schedules", "schedules")
         paused = {name: one.paused for name, one in self._model.schedules.items()}
         expect("schedules", {one["name"]: one["paused"] for one in listed}, paused)
+
+    def _sure(self, runs):
+        """Leave out the runs that the model cannot know. A payload begins with its schedule's name."""
+        return {run: n for run, n in runs.items() if (run[0][0], run[1]) not in self._model.unsure}
 
     async def _native(self, verb, name, options):
         try:

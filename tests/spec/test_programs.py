@@ -276,3 +276,11 @@ def test_a_bulk_withdrawal_counts_a_moved_event_once():
 
 def test_a_retry_is_listed_only_where_its_event_has_moved():
     check(group(), publish(1), RECEIVE, nack(hours=2), SPLIT, AUDIT)
+
+
+def test_a_brief_pause_keeps_a_run_that_jitter_delays():
+    def schedule(verb, **fields):
+        return "schedule", {"via": "native", "verb": verb, "name": "s", **fields}
+
+    put = schedule("put", payload="s1", every=1, catch_up="all", jitter=1)
+    check(put, *[step("advance", hours=1), schedule("pause"), schedule("resume")] * 12)

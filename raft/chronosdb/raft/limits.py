@@ -62,3 +62,5 @@ COMMAND_BYTES_MAX = 64 * 1024
 #: A command plus the library's framing. A longer journal record is corrupt.
 ENTRY_BYTES_MAX = COMMAND_BYTES_MAX + 64
 SNAPSHOT_BYTES_MAX = 256 * 1024 * 1024
+#: More than a schedule can have within its jitter, at one occurrence a second.
+SCHEDULE_DELAYED_MAX = 4096

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.writing.changes import Change
-from chronosdb.node.schedules.schedule import _first_by_cron
+from chronosdb.node.schedules.schedule import Plan, _first_by_cron
 from chronosdb.sched import zones
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound, Overloaded
@@ -192,6 +192,25 @@ async def test_a_pause_cancels_events_delayed_by_jitter(one) -> None:
     await one.receive_for(2 * MINUTE_MS)
     await one.pause()
     assert await one.receive_for(5 * MINUTE_MS) == []
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_pause_drops_only_the_delayed_events_that_fall_due_in_it(one, restarts) -> None:
+    await one.put("steady", cron="* * * * * *", jitter_ms=60_000)
+    got = await one.receive_for(30 * SECOND_MS + 500)
+    paused_ms = one.node.now_ms
+    await one.pause("steady")
+    if restarts:
+        await one.crash_and_restart(0)
+    assert await one.receive_for(10 * SECOND_MS) == []
+    await one.pause("steady", paused=False)
+    resumed_ms = one.node.now_ms
+    got += await one.receive_for(70 * SECOND_MS)
+    rule = Plan(one.node.node.mode.metadata.view.schedules["steady"]).rule
+    before = range(START_MS + SECOND_MS, paused_ms, SECOND_MS)
+    kept = [ms for ms in before if not paused_ms < rule.due_ms("steady", ms) <= resumed_ms]
+    fired = sorted(int(event.message_id.rpartition("/")[2]) for event in got)
+    assert [ms for ms in fired if ms < resumed_ms] == kept
 
 
 async def test_a_schedule_whose_time_zone_was_removed_stops_but_can_be_deleted(

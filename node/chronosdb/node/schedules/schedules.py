@@ -20,6 +20,7 @@ from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ChangeScheduleAs, ScheduleCaller
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.schedules.defaults import complete_spec, complete_timetable, keeps_times
+from chronosdb.node.schedules.delayed_runs import DelayedRuns
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import (
     LEAD_MS,
@@ -98,6 +99,7 @@ class Schedules:
         self._searching = trio.StrictFIFOLock()
         #: The caller must run this alongside the broker.
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
+        self._delayed_runs = DelayedRuns(broker, self.scheduler.overlaps, self._change)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
         self.scheduler.on_elected = self._finish_changes
         for kind in get_args(_Request):
@@ -238,6 +240,7 @@ class Schedules:
             await self._cancel_replaced(name)
             if paused:
                 await self._cancel_delayed(name, now_ms)
+            await self._restore_delayed(name, now_ms)
         self.scheduler.wake()
         return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)), created)
 
@@ -363,8 +366,15 @@ class Schedules:
                 # The pause may have failed to cancel some events.
                 await self.scheduler.refresh()
                 await self._cancel_replaced(name)
+                await self._restore_delayed(name, now_ms)
         self.scheduler.wake()
         return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)))
+
+    async def _restore_delayed(self, name: str, now_ms: int) -> None:
+        """If a schedule has been resumed, bring back the delayed runs that its pause has cancelled."""
+        info = self._info(name)
+        if info.delayed and not info.paused and (plan := _plan(info)) is not None:
+            await self._delayed_runs.restore(plan, now_ms)
 
     async def _delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
         async with self.scheduler.change(name):
@@ -425,6 +435,8 @@ class Schedules:
         plan = _plan(info)
         if topic is None or plan is None:
             return now_ms
+        if delayed:
+            await self._delayed_runs.note(self._info(info.name), plan, now_ms)
         outcomes: dict[int, Change | ChronosError] = {}
 
         async def cancel(occurrence: int) -> None:

@@ -287,6 +287,14 @@ class DeleteSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class NoteDelayedRuns:
+    """Replace the occurrences that a pause has cancelled while their jitter still delayed them."""
+
+    name: str
+    occurrences: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class RewindSchedules:
     """Take back the progress that schedules have made under a clock that was ahead.
 
@@ -408,6 +416,7 @@ ScheduleCommand: TypeAlias = (
     | AdvanceSchedules
     | RewindSchedules
     | RecordRuns
+    | NoteDelayedRuns
     | PutOwnedSchedule
     | ResumeOwnedSchedule
 )

@@ -46,6 +46,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.ResumeRestore: FeatureLevel.V5,
     commands.RewindSchedules: FeatureLevel.V4,
+    commands.NoteDelayedRuns: FeatureLevel.V5,
     commands.SetMachine: FeatureLevel.V5,
     commands.SwapAccount: FeatureLevel.V1,
     commands.SwapWebhook: FeatureLevel.V2,

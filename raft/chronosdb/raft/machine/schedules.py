@@ -13,6 +13,7 @@ from chronosdb.raft import limits
 from chronosdb.raft.machine.commands import (
     AdvanceSchedules,
     DeleteSchedule,
+    NoteDelayedRuns,
     PauseSchedule,
     PutOwnedSchedule,
     PutSchedule,
@@ -62,6 +63,8 @@ class Schedules:
                 return self._rewind(command)
             case RecordRuns():
                 return self._record_runs(command)
+            case NoteDelayedRuns():
+                return self._note_delayed(command)
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
@@ -92,6 +95,7 @@ class Schedules:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
         self._nbytes = grown
         info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
+        info = info._replace(delayed=known.delayed) if known else info
         if known is not None and known.run_id:
             run_topic = known.run_topic or known.topic
             if run_topic == c.topic or level >= FeatureLevel.V4:
@@ -166,6 +170,12 @@ class Schedules:
                 self._keep(known._replace(run_id=run_id, run_partition=partition, run_topic=""))
         return Result(Status.OK)
 
+    def _note_delayed(self, c: NoteDelayedRuns) -> Result:
+        if (known := self._schedules.get(c.name)) is None:
+            return _missing(c.name)
+        self._keep(known._replace(delayed=c.occurrences[-limits.SCHEDULE_DELAYED_MAX :]))
+        return Result(Status.OK)
+
     def _keep(self, schedule: ScheduleInfo) -> None:
         self._schedules = self._schedules.with_item(schedule.name, schedule)
 
@@ -175,15 +185,23 @@ class Schedules:
 
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Iterate over the snapshot rows of the current schedules, whatever changes meanwhile."""
-        return (
-            s[: 12 if s.run_topic else 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
-            for s in self._schedules.after()
-        )
+        return (s[: _length(s)] for s in self._schedules.after())
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Schedules:
         """Load the schedules from a snapshot."""
-        return cls(SortedMap((row[0], ScheduleInfo(*row)) for row in plain))
+        return cls(SortedMap((row[0], _from_plain(row)) for row in plain))
+
+
+def _length(s: ScheduleInfo) -> int:
+    """Count the fields of a snapshot row, which ends with the last optional one that is set."""
+    optional = (s.delayed, 13), (s.run_topic, 12), (s.run_id, 11), (s.draft, 9), (s.owner, 8)
+    return next((length for value, length in optional if value), 7)
+
+
+def _from_plain(row: list[Any]) -> ScheduleInfo:
+    info = ScheduleInfo(*row)
+    return info._replace(delayed=tuple(info.delayed)) if info.delayed else info
 
 
 def _problem(c: PutSchedule) -> str | None:

@@ -234,6 +234,9 @@ class ScheduleInfo(NamedTuple):
     run_partition: int = 0
     #: That event's topic, if the schedule has moved to another since. Needs feature level 4.
     run_topic: str = ""
+    #: The past occurrences whose events a pause has cancelled while their jitter delayed them. A
+    #: resume publishes those again that are not due yet. Needs feature level 5.
+    delayed: tuple[int, ...] = ()
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""
