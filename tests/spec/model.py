@@ -234,6 +234,7 @@ class Model:
 
     def _fired_of(self, partition, message_id):
         own = (one for one in self.logs[partition] if one.content.id == message_id)
+        own = (one for one in own if not one.is_shadowed)
         return [
             one for one in own if one.state == "fired" and not one.only_for and self._is_recent(one)
         ]
@@ -755,16 +756,17 @@ class Model:
             outcome.logged_attempt = outcome.attempt
         return range(len(sure), len(events) + 1)
 
-    def change_leader(self, partition, resumed):
+    def change_leader(self, partition, resumed, *, is_orderly=False):
         """Forget what a partition's leader had not logged: it has restarted, or is another node.
 
         The `resumed` pairs of group and event go on running, because their consumers report them.
+        An orderly change keeps the keys' rates.
         """
         if any(group.consumer != "native" for group in self.groups.values()):
             self.leases_unknown_until = self.now + 0.5  # Nobody can ask those that pull.
         for group in self.groups.values():
             group.overtaken.clear()
-            group.served = {line for line in group.served if line[0] != partition}
+            group.served = {line for line in group.served if is_orderly or line[0] != partition}
             for event in self.fired[partition]:
                 outcome = group.outcomes[event]
                 if outcome.state in UNFINISHED and (group.name, event) not in resumed:
@@ -780,15 +782,18 @@ class Model:
         after = before * factor
         unknown_until = self.leases_unknown_until
         for partition in range(before):
-            self.change_leader(partition, ())
+            self.change_leader(partition, (), is_orderly=True)
+        for group in self.groups.values():
+            group.served = {(n, key) for p, key in group.served for n in range(p, after, before)}
         self.leases_unknown_until = unknown_until  # No event runs at that moment.
         events = self.events
-        for event in events:
-            event.is_shadowed = self._newest(event.partition, event.content.id) is not event
+        newest = {one: self._newest(one.partition, one.content.id) for one in events}
         for event in events:
             checksum = zlib.crc32((event.key or event.content.id).encode())
             if checksum % before == event.partition:
                 event.partition = checksum % after
+        for event, last in newest.items():
+            event.is_shadowed |= last is None or last.partition != event.partition
         self.logs = [[one for one in events if one.partition == n] for n in range(after)]
         fired = [event for own in self.fired for event in own]
         self.fired = [[one for one in fired if one.partition == n] for n in range(after)]

@@ -630,7 +630,9 @@ class Rules:
             await self._outwait_grace()
         resumed = await self._resume_all() if resume or how == "stop" else ()
         await self._outwait_grace()
-        await self._note_new_leaders(resumed, restarted=not self.world.cluster)
+        await self._note_new_leaders(
+            resumed, restarted=not self.world.cluster, is_orderly=how == "stop"
+        )
         for group in self.model.groups.values():
             if how == "restore" and group.consumer == "webhook":  # Backups leave out its secret.
                 await self.world.db.webhooks.rotate(TOPIC, group.name)
@@ -667,11 +669,11 @@ class Rules:
         elif any(consumer.is_open for consumer in self._consumers.values()):
             await trio.sleep(0.5)  # Subscribers end it early.
 
-    async def _note_new_leaders(self, resumed=(), *, restarted=False):
+    async def _note_new_leaders(self, resumed=(), *, restarted=False, is_orderly=False):
         before, self._epochs = self._epochs, await self.world.epochs()
         for partition, epoch in enumerate(self._epochs):
             if restarted or epoch != before[partition]:
-                self.model.change_leader(partition, resumed)
+                self.model.change_leader(partition, resumed, is_orderly=is_orderly)
                 self.held = {
                     (name, event): got
                     for (name, event), got in self.held.items()

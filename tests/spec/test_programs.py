@@ -284,3 +284,10 @@ def test_a_brief_pause_keeps_a_run_that_jitter_delays():
 
     put = schedule("put", payload="s1", every=1, catch_up="all", jitter=1)
     check(put, *[step("advance", hours=1), schedule("pause"), schedule("resume")] * 12)
+
+
+@pytest.mark.parametrize("change", [SPLIT, step("restart", how="stop", partition=0)])
+def test_a_keys_rate_outlasts_an_orderly_change(change):
+    limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
+    work = step("work", group="g")
+    check(group("fair", "http"), limit, publish(1), publish(2), work, change, RECEIVE)

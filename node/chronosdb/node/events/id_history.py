@@ -71,6 +71,8 @@ async def _unfinished(leader: Partition, offset: int, position: int) -> Unfinish
     is_open = any(list(cursor.unsettled(position, position + 1)) for cursor in cursors)
     if (cursors and not is_open) or position in leader.outcomes.withdrawn:
         return None
+    if position in leader.history().state.moved.positions:
+        return None
     stored, row, _ = await leader.events.one(offset)
     expires_ms = stored.batch.expires(row)
     if expires_ms is not None and expires_ms <= leader.reached_ms(leader.now_ms):
