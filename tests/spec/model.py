@@ -780,12 +780,10 @@ class Model:
         """
         before = len(self.logs)
         after = before * factor
-        unknown_until = self.leases_unknown_until
         for partition in range(before):
             self.change_leader(partition, (), is_orderly=True)
         for group in self.groups.values():
             group.served = {(n, key) for p, key in group.served for n in range(p, after, before)}
-        self.leases_unknown_until = unknown_until  # No event runs at that moment.
         events = self.events
         newest = {one: self._newest(one.partition, one.content.id) for one in events}
         for event in events:
