@@ -13,6 +13,7 @@ from tests.fuzz.targets import (
     payloads,
     peer_calls,
     peers,
+    records,
     text,
     wire,
 )
@@ -25,6 +26,7 @@ TARGETS: dict[str, Target] = {
         kafka,
         http,
         log,
+        records,
         metadata,
         files,
         peers,

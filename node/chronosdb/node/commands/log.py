@@ -364,7 +364,7 @@ def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Recor
 def _described(record: Record, *, payload: bool, text: bool) -> dict[str, Any]:
     """Return a record's header and body fields in display order."""
     body = describe(record)
-    if payload and record.offsets:
+    if payload and record.offsets and "error" not in body:
         batch = records.read_batch(record)
         for i, event in enumerate(body.get("parts", [body])[0]["events"]):
             raw = batch.payload(i)

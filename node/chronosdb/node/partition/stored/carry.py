@@ -144,6 +144,8 @@ class Carry:
     def __init__(self, record: Record) -> None:
         body = record.body
         runs = int.from_bytes(body[:_COUNT_BYTES], "little")
+        if not runs:
+            raise ValueError("a CARRY record has no events")
         at = _COUNT_BYTES
         self._counts = np.frombuffer(body, "<u4", runs, at).astype(np.int64)
         at += 4 * runs

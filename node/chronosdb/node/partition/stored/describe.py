@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from typing import Any
 
 from msgspec.structs import asdict
@@ -15,6 +16,8 @@ from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.sched import Cursor
 from chronosdb.wal import Record
 from chronosdb.wire.effects import Verb
+from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.unreadable import UNREADABLE
 
 
 def describe(record: Record) -> dict[str, Any]:
@@ -28,7 +31,10 @@ def describe(record: Record) -> dict[str, Any]:
         _describe_kafka,
         _describe_clock,
     )
-    details = next(filter(None, (kind(record) for kind in kinds)), None)
+    try:
+        details = next(filter(None, (kind(record) for kind in kinds)), None)
+    except (*UNREADABLE, ValueError, struct.error, ChronosError) as error:
+        return {"kind": f"unreadable ({record.kind})", "error": str(error)}
     return details or {"kind": f"unknown ({record.kind})"}
 
 

@@ -419,7 +419,7 @@ def read_result(record: Record) -> StoredResult:
 
 def read_log_start(record: Record) -> int:
     """Decode a START record."""
-    return int.from_bytes(record.body, "little")
+    return int(np.frombuffer(record.body, "<i8").item())
 
 
 def read_erasure(record: Record) -> Erasure:
