@@ -79,7 +79,7 @@ async def _fail(settler: Settler, slices: Sequence[Slice], error: Exception) -> 
     """Nack deliveries because of an exception, which may ask for a delay or a dead letter."""
     cause, *others = leaf_exceptions(error)
     if isinstance(cause, Reject) and not others:
-        how = verdict(cause.reason, final=True)
+        how = verdict(cause.reason, final=True, error=cause)
     elif isinstance(cause, RetryLater) and not others:
         how = verdict(cause.reason, cause.delay, counts=cause.counts)
     else:
