@@ -31,8 +31,5 @@ async def wait_for_split(
         await anyio.sleep(_POLL_S)
         status = (await cluster.call(m.DescribeSplit(0, status.topic))).split
     if status.phase == "failed" and status.partitions < target:
-        raise Conflict(
-            f"topic {status.topic!r} was not split, and still has {status.partitions} partitions:"
-            f" {status.detail}"
-        )
+        raise Conflict(f"topic {status.topic!r} was not split: {status.detail}")
     return status

@@ -11,7 +11,7 @@ from chronosdb.client import SplitStatus
 from chronosdb.client.cli.context import App, pass_app
 from chronosdb.client.cli.output import Advance
 from chronosdb.client.cli.values import parsed_by, struct_json
-from chronosdb.wire.units import format_size, parse_duration_ms
+from chronosdb.wire.units import format_bytes, parse_duration_ms
 
 
 @click.command()
@@ -87,7 +87,7 @@ def _show(app: App, status: SplitStatus) -> None:
     if app.json:
         app.output.json(struct_json(status))
         return
-    total = format_size(status.total_bytes)
+    total = format_bytes(status.total_bytes)
     counts = f"from {status.partitions} to {status.target} partitions"
     match status.phase:
         case "none" | "done":
@@ -100,6 +100,6 @@ def _show(app: App, status: SplitStatus) -> None:
         case "opening":
             summary = f"was split, and its {status.target} partitions are being opened"
         case phase:
-            copied = format_size(status.copied_bytes)
+            copied = format_bytes(status.copied_bytes)
             summary = f"is being split {counts}: {phase}, {copied} of {total} copied"
     app.output.text([f'topic "{status.topic}" {summary}', *filter(None, [status.detail])])

@@ -25,6 +25,7 @@ from chronosdb.node.controller.election_rules import (
 )
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.replication.messages import (
     FENCES_MAX,
@@ -116,6 +117,8 @@ class Elections:
         self.fencing = Fencing(me, calls)
         #: Partitions whose last election had no winner.
         self._vacant: frozenset[Key] = frozenset()
+        #: Those for which that was not worth a warning yet.
+        self._excused: frozenset[Key] = frozenset()
         #: Partitions with an election in progress. Fencing makes the old leader request an
         #: election, which must not start a second one.
         self._under_way: set[Key] = set()
@@ -204,6 +207,10 @@ class Elections:
             return self.ready_here is None or await self.ready_here(request)
         return await could_lead(self._calls, request)
 
+    def _is_forked(self, leadership: PartitionLeadership) -> bool:
+        topic = self._metadata.view.topics.get(leadership.topic)
+        return topic is not None and Ancestry.of(topic).is_offspring(leadership.partition)
+
     def _log_results(
         self,
         elected: Mapping[PartitionLeadership, PartitionChange],
@@ -213,6 +220,10 @@ class Elections:
             leaders = Counter(one.leader for one in elected.values())
             shown = ", ".join(f"{count} on {node}" for node, count in sorted(leaders.items()))
             logger.info("elected partition leaders: %s", shown)
+        # The replicas that a split has just added are still being opened at their first election.
+        first = {one.key for one in left if self._is_forked(one)} - self._excused
+        self._excused = (self._excused | first) - {leadership.key for leadership in elected}
+        left = [leadership for leadership in left if leadership.key not in first]
         newly_vacant = [leadership for leadership in left if leadership.key not in self._vacant]
         self._vacant = (self._vacant | {leadership.key for leadership in left}) - {
             leadership.key for leadership in elected

@@ -8,7 +8,7 @@ from typing import Final, final
 from chronosdb.node.peers.split_messages import CopyReport, LeaderReport, SplitSurvey
 from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.raft import NO_LEADER, ClusterView, CommitSplit, TopicInfo
-from chronosdb.wire.units import format_size
+from chronosdb.wire.units import format_bytes
 
 #: A copy that lacks no more than this is complete within a moment of the last write.
 _NEAR_BYTES: Final = 1024 * 1024
@@ -58,8 +58,8 @@ class Survey:
             needed = children * sum(copy.disk_bytes for copy in one.copies)
             if needed > one.spare_bytes:
                 return (
-                    f"node {node} needs up to {format_size(needed)} for the copies, but has"
-                    f" {format_size(one.spare_bytes)} beyond its disk reserve; free or add disk"
+                    f"node {node} needs up to {format_bytes(needed)} for the copies, but has"
+                    f" {format_bytes(one.spare_bytes)} beyond its disk reserve; free or add disk"
                     " space, or split into fewer partitions"
                 )
         return ""

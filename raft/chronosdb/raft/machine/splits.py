@@ -35,9 +35,9 @@ def count_problem(topic: TopicInfo, partitions: int) -> str | None:
     valid = [count for n in range(1, most.bit_length()) if (count := topic.partitions << n) <= most]
     if partitions in valid:
         return None
-    has = f"topic {quoted(topic.name)} has {topic.partitions} partitions"
+    has = f"the partition count of topic {quoted(topic.name)} is {topic.partitions}"
     if not valid:
-        return f"{has}, and twice as many would exceed the limit of {most}"
+        return f"{has}, and twice that would exceed the limit of {most}"
     lower = [count for count in valid if count < partitions][-1:]
     higher = [count for count in valid if count > partitions][:1]
     return (
