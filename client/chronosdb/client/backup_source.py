@@ -53,6 +53,9 @@ class BackupSource:
     async def read(self, log: m.LogName, start: m.LogPoint, max_bytes: int) -> bytes:
         """Return one or more whole records of a partition's log, from log position `start`.
 
+        A record that is larger than one response takes several requests. It is returned whole, even
+        if it exceeds `max_bytes`.
+
         Raises:
             NotFound: the topic was deleted.
             Conflict: the log no longer contains `start`.

@@ -59,7 +59,10 @@ class Layouts:
 
     @classmethod
     def read(cls, options: Mapping[str, Any]) -> Self:
-        """Read the options, each of which is a value or a dict by queue. Raises InvalidArgument."""
+        """Parse `fair` and `partitions`, or raise InvalidArgument.
+
+        Each is one value for all queues, or a dict from a queue's name to its value.
+        """
         given = []
         for name in OPTIONS:
             option = options.get(name, {})

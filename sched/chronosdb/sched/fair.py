@@ -267,7 +267,7 @@ class FairQueue(LookAheadQueue):
     def resume(
         self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
     ) -> None:
-        """Restore a lease that a consumer reports, and count it for its keys."""
+        """Restore a reported lease, and count its events against their keys' concurrency limits."""
         super().resume(start, stop, lease, replaces)
         self._count_leases(start, stop)
 

@@ -123,7 +123,7 @@ class KeyLimiter:
             del self._last_started[key]
 
     def waive(self, positions: Iterable[int]) -> None:
-        """Stop counting some unstarted events for their keys, so that those keys can go on.
+        """Free the slots and rates of events that are stuck in a buffer, so that their keys can go on.
 
         The events keep their leases, but `may_start` then needs a free slot for each.
         """

@@ -48,7 +48,7 @@ class PendingSet:
 
     @property
     def nbytes(self) -> int:
-        """The approximate memory used by the bitmap, in bytes."""
+        """The approximate memory used by the bitmap, in bytes. Tests check that it stays small."""
         sizes = self._bitmap.get_statistics()
         contents = (
             sizes["n_bytes_array_containers"]

@@ -78,7 +78,10 @@ def is_constraint(part: object) -> bool:
 
 
 def other_encodings(parts: list[Any]) -> list[str]:
-    """List the encodings that `parts` declare, other than the base64 that `json=` writes."""
+    """List the pydantic encodings in `parts` that could misread a published payload.
+
+    `publish(json=...)` writes bytes as base64, and text unchanged.
+    """
     pydantic = sys.modules["pydantic"]
     has_bytes = any(part is bytes for part in parts)
     found = set()

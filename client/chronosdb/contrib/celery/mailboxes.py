@@ -229,9 +229,10 @@ class Mailboxes:
     def _listen(
         self, exchange: str, tail: SyncTail, stack: ExitStack, missed: list[ReplayedEvent]
     ) -> None:
-        """In a thread: pass an exchange's messages to its queues, until none is left.
+        """In a thread: pass an exchange's messages to its queues, for as long as it has queues.
 
-        After an error, the queues are deleted and fail, so that their consumers declare them again.
+        The `missed` messages go first, and are skipped if the tail repeats them. After an error, the
+        queues are deleted and fail, so that their consumers declare them again.
         """
         for earlier in missed:
             self._route(exchange, earlier)

@@ -67,7 +67,11 @@ class Waker:
                 self._writer.send(b"\0")
 
     def wait(self, timeout_s: float | None) -> None:
-        """Wait for a `wake`. The caller must look for work afterwards."""
+        """Wait for a `wake` or the timeout.
+
+        Look for work afterwards in either case, because a `wake` that arrives as this returns does
+        not end the next wait.
+        """
         if self._reader.gettimeout() != timeout_s:
             self._reader.settimeout(timeout_s)
         with suppress(TimeoutError, BlockingIOError):

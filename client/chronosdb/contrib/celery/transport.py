@@ -191,7 +191,8 @@ class Transport(base.Transport):
 def _asks_for_patience(options: dict[str, Any]) -> bool:
     """Tell whether the application asks for more or longer retries than Celery's default.
 
-    kombu copies a send's retry policy into the transport options.
+    If so, `Broker.check` tries a node even just after an outage. kombu copies a send's retry policy
+    into `options`.
     """
     return any(
         options[name] is None or options[name] > default

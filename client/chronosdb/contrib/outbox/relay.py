@@ -214,7 +214,7 @@ class Relay:
         self._created |= asked
 
     def _events(self, rows: Sequence[Row]) -> list[tuple[Row, Event]]:
-        """Return the rows with their events. A task for an exchange becomes a row for each queue."""
+        """Pair each row with its event. A Celery task for an exchange gets a pair for each queue."""
         events = []
         bindings: dict[Any, Any] = {}
         for row in rows:

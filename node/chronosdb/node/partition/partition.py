@@ -643,9 +643,10 @@ class Partition:
         return await self.events.firing(offset, self.end_position)
 
     def stored_result(self, result_id: bytes) -> int | None:
-        """Return the stored result of a request, or None if there is none. Call through `read`.
+        """Return the stored result of a request, or None if there is none.
 
-        A retry gets that result instead of running again.
+        A retry gets that result instead of running again. This may read the disk, so call it as
+        `await partition.read(partition.stored_result, result_id)`.
         """
         return self._state.results.get(result_id)
 

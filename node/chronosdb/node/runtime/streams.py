@@ -130,7 +130,8 @@ class TcpStream(Stream):
             retransmits, probes, last_ack_ms = _TCP_INFO.unpack(info)
         except (OSError, struct.error):
             return None
-        # A receiver whose buffer is full gets window probes instead of data.
+        # The host is up if it has just acknowledged something, or if nothing is being sent again.
+        # A receiver whose buffer is full gets probes instead of data, and one may be in flight.
         return bool((not retransmits and probes < 2) or last_ack_ms < _RECENT_ACK_MS)
 
     @override

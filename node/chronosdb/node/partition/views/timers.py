@@ -288,6 +288,7 @@ class Timers(View):
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
         """Count the timers due in each histogram bucket, given the bucket boundaries.
 
+        The count includes stale timers of cancelled or rescheduled events, which stay in the wheel.
         Buckets whose timers are not all in memory yet are omitted.
         """
         horizon_ms = self.horizon_ms

@@ -322,15 +322,18 @@ class Committer:
         self._limits = limits
 
     def stop(self) -> None:
-        """Finish the queued writes, write a checkpoint, and make `run` return."""
-        if self._sealed:  # The split may be committed at any moment, and the log must end here.
+        """Ask `run` to finish the queued writes, write a checkpoint and return.
+
+        If the log is sealed for a split, those writes are refused, and there is no checkpoint.
+        """
+        if self._sealed:  # The split has noted the log's end, so nothing may be appended.
             self.depose(Overloaded("the node is shutting down; try again when it is back"))
         self._stopping = True
         self.hurry()
         self._schedule()
 
     def seal(self, sealed: bool) -> None:
-        """Stop or resume writing for a split. Unlike after `pause`, a stop does not resume it."""
+        """Stop or resume writing for a split. While the log is sealed, `stop` writes nothing."""
         self._sealed = sealed
         self._schedule()
 
