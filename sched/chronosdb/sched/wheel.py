@@ -121,7 +121,8 @@ class Wheel:
             self._insert_few([(due_ms.item(), keys.item())])
             return
         assert due_ms.shape == keys.shape == (len(due_ms),)
-        first_ms = int(due_ms.min()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
+        # `min` has four times the fixed cost of `argmin`.
+        first_ms = due_ms.item(due_ms.argmin()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
         if first_ms >= self.time_ms + _DISTANT_MS:
             self._buffer[0].frombytes(due_ms.tobytes())
             self._buffer[1].frombytes(keys.tobytes())

@@ -113,13 +113,19 @@ class Columns(NamedTuple):
 
 def encode_together(parts: Sequence[tuple[Columns, Sequence[int]]]) -> bytes:
     """Encode the events at the given indices of several `Columns` as one batch."""
+    sources, selections = zip(*parts, strict=True)
+    by_field = dict(zip(Columns._fields, zip(*sources, strict=True), strict=True))
     joined: dict[str, list[Any]] = {}
     for name, default in _DEFAULTS.items():
-        columns = [getattr(one, name) for one, _ in parts]
-        values = joined[name] = []
-        if any(columns):
-            for column, (_, indices) in zip(columns, parts, strict=True):
-                values += picked(column, indices) or [default] * len(indices)
+        columns = by_field[name]
+        if not any(columns):
+            joined[name] = []
+            continue
+        joined[name] = [
+            column[index] if column else default
+            for column, indices in zip(columns, selections, strict=True)
+            for index in indices
+        ]
     return encode_columns(**joined)
 
 

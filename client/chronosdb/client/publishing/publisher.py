@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from itertools import chain, repeat
-from typing import Final, NamedTuple
+from itertools import repeat
+from typing import Final, NamedTuple, cast
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection, RequestFactory
@@ -274,16 +274,19 @@ def _in_order(
     columns: Columns, stored: Sequence[tuple[_Piece, m.Published]]
 ) -> list[PublishResult]:
     """Merge the responses into one result per event, in the order of the call's events."""
-    found = [
-        results(picked(columns.message_ids, piece.indices), piece.partition, response)
-        for piece, response in stored
-    ]
-    if len(found) == 1:
-        return found[0]
-    ordered = found[0][:1] * len(columns.ids)
-    indices = chain.from_iterable(piece.indices for piece, _ in stored)
-    for index, result in zip(indices, chain.from_iterable(found), strict=True):
-        ordered[index] = result
+    names = columns.message_ids
+    if len(stored) == 1:
+        return results(names, stored[0][0].partition, stored[0][1])
+    ordered = cast("list[PublishResult]", [None] * len(names))
+    for (partition, indices, _), response in stored:
+        if response.offsets or response.duplicates:
+            found = results(picked(names, indices), partition, response)
+            for index, result in zip(indices, found, strict=True):
+                ordered[index] = result
+        else:
+            # With many partitions a piece has few events, and `results` would cost more than they.
+            for offset, index in enumerate(indices, response.first_offset):
+                ordered[index] = PublishResult(names[index], partition, offset, False)
     return ordered
 
 

@@ -14,6 +14,14 @@ Int64s = NDArray[np.int64]
 FEW: Final = 8
 
 
+def earliest_ms(due_ms: memoryview) -> int:
+    """Return the lowest time in a batch's column of due times."""
+    if len(due_ms) <= FEW:
+        return min(due_ms)
+    times = np.frombuffer(due_ms, np.int64)
+    return times.item(times.argmin())  # `min` has four times the fixed cost.
+
+
 class Due(Struct, frozen=True, gc=False):
     """A batch of timers, as two parallel arrays: due times and event offsets."""
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import FEW
+from chronosdb.node.partition.stored.due import earliest_ms
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
@@ -143,7 +143,7 @@ class PublishProposal:
                 return []
             offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
             targets = links.of_successors(staging, {offsets[i]: holders.get(i) for i in ids})
-        if NOW in (batch.due if batch.count <= FEW else np.frombuffer(batch.due, np.int64)):
+        if earliest_ms(batch.due) == NOW:  # NOW is the lowest of all times.
             batch = _stamped(batch, staging.now_ms)
             batch.check_expiries()
         staging.add(Stored(batch, start, staging.now_ms), offsets)

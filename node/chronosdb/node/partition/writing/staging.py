@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import FEW, NOTHING, Due
+from chronosdb.node.partition.stored.due import NOTHING, Due, earliest_ms
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.producer_records import Producer
 from chronosdb.node.partition.stored.reader import Stored
@@ -231,7 +231,7 @@ class Staging(Struct):
         assert stored.start == self.next_offset
         batch = stored.batch if moved is None else moved
         due = NOTHING
-        if batch.count > FEW or min(batch.due) <= self.now_ms:
+        if earliest_ms(batch.due) <= self.now_ms:
             due_ms = np.frombuffer(batch.due, np.int64)
             past = (due_ms <= self.now_ms).nonzero()[0]
             due = Due(due_ms[past], past + stored.start)
