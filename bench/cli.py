@@ -35,6 +35,7 @@ from bench.pieces import (
     handlers,
     http,
     idle,
+    jobs,
     kafka,
     keys,
     latency,
@@ -100,10 +101,11 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "churn": churn.piece,
     "bullmq": bullmq.piece,
     "celery": celery.piece,
+    "jobs": jobs.piece,
 }
 
 #: Pieces that need another system, and are recorded with the comparison.
-_COMPARISONS: Final = ("bullmq", "celery")
+_COMPARISONS: Final = ("bullmq", "celery", "jobs")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
 _EXPLICIT_ONLY: Final = (
     "capacity",
