@@ -20,8 +20,9 @@ _MACHINES: Final = 3
 #: Each topic's partitions divide evenly among 3, 6 and 9 workers.
 _TOPICS: Final = 4
 _PARTITIONS: Final = 18
-#: The last acks and the consumer's departure are over by then.
-_REST_S: Final = 2.0
+#: The rest before the idle time is counted, as a multiple of the run's length. By default it is
+#: longer than `checkpoint_interval`, so that no checkpoint is outstanding.
+_REST_FACTOR: Final = 3
 
 
 def piece(count: Sequence[int] = (1, 3), rate: int = 200, seconds: float = 12.0) -> Piece:
@@ -31,7 +32,7 @@ def piece(count: Sequence[int] = (1, 3), rate: int = 200, seconds: float = 12.0)
     ]
     title = (
         f"machines: {rate:,} single events a second to {_TOPICS * _PARTITIONS} partitions with three"
-        f" replicas, consumed meanwhile, for {seconds:g} s; then as long without clients"
+        f" replicas, consumed meanwhile, for {seconds:g} s; then as long idle, after a rest"
     )
     columns = (
         "busiest CPU µs/event",
@@ -57,7 +58,7 @@ def _measure(workers: int, rate: int, seconds: float, lab: Lab) -> Figures:
 
 
 def _idle(cpu_s: Callable[[], list[float]], seconds: float, workers: int) -> Figures:
-    time.sleep(_REST_S)
+    time.sleep(_REST_FACTOR * seconds)
     before_s = cpu_s()
     time.sleep(seconds)
     percent = [used_s / seconds * 100 for used_s in map(sub, cpu_s(), before_s)]
