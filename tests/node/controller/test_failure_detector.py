@@ -12,7 +12,7 @@ from chronosdb.node.controller.failure_detector import (
     skewed_clocks,
 )
 from chronosdb.node.controller.messages import ClockReading, Heartbeat
-from chronosdb.node.controller.voters import next_voter
+from chronosdb.node.controller.voters import next_change
 from chronosdb.raft import AdmitNode, ChangeVoters, ClusterView, RegisterIncarnation, SetNodeState
 from chronosdb.raft.machine.view import NodeState
 from tests.raft.machine import Machine
@@ -192,7 +192,9 @@ def _next(
     nodes: str, voters: str, electable: str = "", racks: str = "", most: int = 0
 ) -> str | None:
     them = frozenset(electable or nodes)
-    return next_voter(_cluster(nodes, voters, racks), LeaderEligibility(them, them, (), ()), most)
+    view = _cluster(nodes, voters, racks)
+    change = next_change(view, LeaderEligibility(them, them, (), ()), voters[0], most)
+    return change and change.add
 
 
 def test_voters_grow_to_three_or_five() -> None:
