@@ -270,8 +270,6 @@ def _settled(readings: Sequence[Reading]) -> MetricFamily:
     )
     for reading in readings:
         for reason in SettleReason:
-            if reason is SettleReason.MOVED:
-                continue  # Another partition counts the event.
             count = reading.counters.settled[reason]
             family.add_metric([reading.topic, reason.name.lower()], count)
     return family
