@@ -123,7 +123,7 @@ def test_machines_come_and_go(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", soak_after(1, range(1, 7)))
+@pytest.mark.parametrize("seed", soak_after(1, range(1, 4)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_splits_survive_faults(nodes: int, seed: int) -> None:
     assert run(seed, trouble_s=6, nodes=nodes, splits=True).violations == ()

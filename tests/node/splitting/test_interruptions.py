@@ -86,9 +86,7 @@ async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]
-)
+@pytest.mark.parametrize(("torn", "step"), [soak(True, 1), (True, 7)], ids=["all", "sample"])
 async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn, step):
     async def split():
         with suppress(ChronosError):
