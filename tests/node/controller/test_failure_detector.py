@@ -193,7 +193,7 @@ def _next(
 ) -> str | None:
     them = frozenset(electable or nodes)
     view = _cluster(nodes, voters, racks)
-    change = next_change(view, LeaderEligibility(them, them, (), ()), voters[0], most)
+    change = next_change(view, LeaderEligibility(them, them, (), ()), voters[:1], most)
     return change and change.add
 
 
