@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from bench import cells, costs, figures, ratios
+from bench import cells, costs, figures, libraries, ratios
 from bench.case import Table
 from bench.errors import BenchError
 from bench.record import Record, read_record, write_record
@@ -41,8 +41,9 @@ def pages() -> dict[Path, str]:
     """Return the text that the records give each section's page and the pages that quote them."""
     records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
     performance = replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records))
+    readme = replaced(README.read_text(), "figures", figures.table(records))
     texts = {
-        README: replaced(README.read_text(), "figures", figures.table(records)),
+        README: replaced(readme, "libraries", libraries.table(records["peers"])),
         PERFORMANCE: replaced(performance, "costs", costs.table(records["bench"])),
     }
     for section, title in SECTIONS.items():

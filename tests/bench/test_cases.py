@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import cells, figures, ratios
+from bench import cells, figures, libraries, ratios
 from bench.case import Case, Figures, Piece, Result, Run, Table, empty_table, run_piece
 from bench.document import PERFORMANCE, README, markdown, pages, replaced
 from bench.errors import BenchError
@@ -162,6 +162,21 @@ def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
         {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
     )
     assert "| 17,600/s | (not measured)/s |" in text
+
+
+def test_the_readme_shows_the_better_of_a_librarys_two_results_for_each_figure() -> None:
+    def result(case, rate, time_ms):
+        found = {row.figure: time_ms for row in libraries.ROWS} | {"jobs/s": rate}
+        return Result(case, [Run(found, 0.1, 0.2, 1.5)])
+
+    jobs = table("jobs")
+    jobs.results.append(result("ChronosDB", 900, 30))
+    jobs.results.append(result("Oban", 2000, 700))
+    jobs.results.append(result("Oban, tuned", 1500, 20))
+    text = libraries.table(Record([jobs]))
+    assert "| Work | ChronosDB | Oban |" in text
+    assert "| Run a backlog | 900/s | 2,000/s |" in text
+    assert "| Lateness p99 | 30 ms | 20 ms |" in text
 
 
 def test_a_ratio_divides_our_median_by_theirs_and_is_empty_without_both() -> None:
