@@ -246,6 +246,14 @@ def test_reassignments_are_polled_until_done(
     assert stub.calls == calls
 
 
+def test_a_waiting_drain_ends_when_it_is_undone(chronos, stub, monkeypatch):
+    monkeypatch.setattr(commands, "_KNOWN_S", 0)
+    stub.left = [2]
+    [alive, *_] = (node.name for node in stub.state.nodes if node.state == "alive")
+    assert f"the drain of {alive} was undone" in chronos("cluster", "drain", alive).err
+    assert stub.calls == [("drain", alive, False)]
+
+
 def test_no_wait_reports_the_remaining_partitions(chronos, stub: RecordingClient) -> None:
     stub.left = [2]
     assert chronos("cluster drain n3 --no-wait").out.startswith(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -40,10 +42,13 @@ from chronosdb.client.cli.values import (
     parsed_by,
     struct_json,
 )
+from chronosdb.wire.errors import Conflict
 from chronosdb.wire.messages import ClusterState, PartitionState
 from chronosdb.wire.problems import ProblemKind
 
 #: Polling interval while waiting for a reassignment.
+#: After this long, every node knows of a drain.
+_KNOWN_S: Final = 1.0
 _POLL_S: Final = 0.5
 
 
@@ -173,11 +178,22 @@ def drain(app: App, node: str, undo: bool, wait: bool) -> None:
 
     The name of a machine stands for all its workers. They remain members of the cluster.
     """
+    began_s = math.inf
+
+    async def step(db: Client) -> int:
+        """Repeat the request, which reports the progress, unless somebody has undone it."""
+        nonlocal began_s
+        if time.monotonic() - began_s >= _KNOWN_S and not undo:
+            nodes = (await db.cluster.status()).nodes
+            own = [one for one in nodes if node in {one.name, one.machine}]
+            if own and all(one.state == "alive" for one in own):
+                raise Conflict(f"the drain of {node} was undone")
+        left = await db.cluster.drain(node, undo=undo)
+        began_s = min(began_s, time.monotonic())
+        return left
 
     async def work(db: Client) -> int:
-        return await _until_done(
-            app, f"draining {node}", partial(db.cluster.drain, node, undo=undo), wait=wait
-        )
+        return await _until_done(app, f"draining {node}", partial(step, db), wait=wait)
 
     _report(app, app.run(work), node=node)
 
