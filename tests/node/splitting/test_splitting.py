@@ -4,7 +4,7 @@ from itertools import count
 
 import trio
 
-from chronosdb.client import Event
+from chronosdb.client import Event, RestoreResult
 from tests.node.splitting.support import KEYS, drain, fill, home
 from tests.support.in_process import broker
 
@@ -109,6 +109,18 @@ async def test_retention_frees_the_copies(clock):
         logs = [node.disk.read_file(path) for path in node.disk.files() if path.endswith(".log")]
         assert [sum(one.payload in log for log in logs) for one in events] == [1] * 100
         assert await db.count_pending("t") == 100
+
+
+async def test_the_counts_of_a_restore_and_a_reset_leave_out_moved_events(clock):
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await db.create_group("t", "g")
+        await fill(db, "due")
+        await fill(db, "later", at=node.now_ms + 60_000)
+        await db.cancel_where("t")
+        await db.split_topic("t", 4)
+        assert await db.restore_cancelled("t") == RestoreResult(restored=len(KEYS))
+        assert sum(move.lag for move in await db.reset_group("t", "g", to="earliest")) == len(KEYS)
 
 
 async def test_a_former_count_still_creates_the_topic(site):

@@ -110,7 +110,8 @@ class Restorer:
 
         def outcome(row: int) -> str | None:
             if not leader.may_show(offsets[row]):
-                return None if request.has_filter else "erased"
+                has_moved = offsets[row] in leader.history().state.moved.offsets
+                return None if request.has_filter or has_moved else "erased"
             due_ms = batch.due[row]
             expires_ms = batch.expires(row)
             if request.key not in {None, batch.key(row)}:

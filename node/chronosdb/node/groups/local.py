@@ -93,7 +93,8 @@ class LocalGroups:
             end = partition.end_position
             position = partition.start_position(to)
             old = position if at is None else at.low
-            move = GroupMove(partition.id.partition, old, position, end - position)
+            moved = partition.history().state.moved.positions.count_between(position, end)
+            move = GroupMove(partition.id.partition, old, position, end - position - moved)
             moves.append((partition, move))
         return moves
 

@@ -351,6 +351,8 @@ def _existing(topic: TopicInfo, request: CreateTopic) -> Result:
         f"settings={dict(topic.settings)}; asked for partitions={request.partitions}, "
         f"settings={dict(sorted(request.settings.items()))}; change its settings with update_topic"
     )
+    if request.partitions > topic.partitions:
+        detail += ", and split it for more partitions"
     return Result(Status.CONFLICT, detail, id=topic.id)
 
 
