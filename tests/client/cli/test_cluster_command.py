@@ -250,7 +250,8 @@ def test_a_waiting_drain_ends_when_it_is_undone(chronos, stub, monkeypatch):
     monkeypatch.setattr(commands, "_KNOWN_S", 0)
     stub.left = [2]
     [alive, *_] = (node.name for node in stub.state.nodes if node.state == "alive")
-    assert f"the drain of {alive} was undone" in chronos("cluster", "drain", alive).err
+    printed = chronos("cluster", "drain", alive, code=Exit.CONFLICT)
+    assert f"the drain of {alive} was undone" in printed.err
     assert stub.calls == [("drain", alive, False)]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
@@ -46,9 +45,9 @@ from chronosdb.wire.errors import Conflict
 from chronosdb.wire.messages import ClusterState, PartitionState
 from chronosdb.wire.problems import ProblemKind
 
-#: Polling interval while waiting for a reassignment.
 #: After this long, every node knows of a drain.
 _KNOWN_S: Final = 1.0
+#: Polling interval while waiting for a reassignment.
 _POLL_S: Final = 0.5
 
 
@@ -183,13 +182,13 @@ def drain(app: App, node: str, undo: bool, wait: bool) -> None:
     async def step(db: Client) -> int:
         """Repeat the request, which reports the progress, unless somebody has undone it."""
         nonlocal began_s
-        if time.monotonic() - began_s >= _KNOWN_S and not undo:
+        if anyio.current_time() - began_s >= _KNOWN_S and not undo:
             nodes = (await db.cluster.status()).nodes
             own = [one for one in nodes if node in {one.name, one.machine}]
             if own and all(one.state == "alive" for one in own):
                 raise Conflict(f"the drain of {node} was undone")
         left = await db.cluster.drain(node, undo=undo)
-        began_s = min(began_s, time.monotonic())
+        began_s = min(began_s, anyio.current_time())
         return left
 
     async def work(db: Client) -> int:
