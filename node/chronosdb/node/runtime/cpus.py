@@ -14,8 +14,8 @@ def usable_cpus(root: Path = Path("/")) -> int:
     A quota is rounded down, because a process that is throttled misses its heartbeats. `root` is
     the directory that holds /proc and /sys.
     """
-    has_affinity = hasattr(os, "sched_getaffinity")
-    allowed = len(os.sched_getaffinity(0)) if has_affinity else os.cpu_count() or 1
+    affinity = getattr(os, "sched_getaffinity", None)  # macOS has none.
+    allowed = len(affinity(0)) if affinity else os.cpu_count() or 1
     return max(1, min([allowed, *_quotas(root)]))
 
 
