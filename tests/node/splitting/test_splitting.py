@@ -77,6 +77,7 @@ async def test_a_retry_keeps_its_attempt_and_its_time(site):
             for _ in KEYS:
                 await (await events.receive(1)).nack(8)
         await db.split_topic("t", 4)
+        assert sum(row.retrying for row in (await db.group("t", "g")).partitions) == len(KEYS)
         assert await drain(db, mode="shared") == []
         await trio.sleep(8)
         assert [one.attempt for one in await drain(db, mode="shared")] == [2] * len(KEYS)
@@ -91,6 +92,27 @@ async def test_a_batch_that_meets_the_split_is_stored_once_and_has_no_duplicates
             if not nursery.child_tasks:
                 break
         assert len([one async for one in db.replay("t")]) == (number + 1) * len(KEYS)
+
+
+async def test_a_batch_does_not_resend_what_it_has_stored_before_the_split(clock):
+    def timers(prefix, keys):
+        return [Event(payload=b"", schedule_ts=later, message_id=prefix + k, key=k) for k in keys]
+
+    async with broker(clock) as node, node.library() as db, trio.open_nursery() as nursery:
+        later = node.now_ms + 600_000
+        crowd = [key for key in KEYS if home(key, 2) == 1]
+        await db.create_topic("t", 2, max_pending=len(crowd))
+        await db.publish_many("t", timers("old", crowd))
+        nursery.start_soon(after_a_second, db.split_topic, "t", 8)
+        # Partition 0 stores its event at once, and partition 1 is full until the split.
+        keys = [next(key for key in KEYS if home(key, 2) == 0), crowd[0]]
+        results = await db.publish_many("t", timers("new", keys))
+        assert [one.duplicate for one in results] == [False, False]
+
+
+async def after_a_second(call, *arguments):
+    await trio.sleep(1)
+    await call(*arguments)
 
 
 async def test_retention_frees_the_copies(clock):
