@@ -142,7 +142,9 @@ FRAMEWORKS = {
 
 
 async def until_no_lag(db):
-    with trio.fail_after(120):
+    # Jitter decides how many attempts fall into the time in which they do not count. One more
+    # doubles the backoff of those that follow, from about 80 s in all.
+    with trio.fail_after(280):
         while any(group.lag for group in await db.groups("t")):  # noqa: ASYNC110
             await trio.sleep(0.5)
 
