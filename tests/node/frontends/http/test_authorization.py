@@ -28,7 +28,7 @@ NEEDS = {
     "get_topic": ("describe topic", None),
     "update_topic": ("administer topic", {"settings": {"max_attempts": 9}}),
     "delete_topic": ("administer topic", None),
-    "split_topic": ("administer topic", {"partitions": 1, "dry_run": True}),
+    "split_topic": ("administer topic", {"partitions": 5}),
     "get_split": ("describe topic", None),
     "cancel_split": ("administer topic", None),
     "list_partitions": ("describe topic", None),
@@ -112,7 +112,8 @@ async def test_each_endpoint_needs_exactly_its_grants(autojump_clock, start):
                 await Api(node, token=ADMIN_TOKEN).put("/schedules/s", **SCHEDULE)
                 await trio.sleep(0.2)
             status = await status_of(Api(node, token=token), name)
-            assert status in {400 if name == "create_webhook" else 200, 204, 403, 404, 409}, name
+            is_invalid = name in {"create_webhook", "split_topic"}
+            assert status in {400 if is_invalid else 200, 204, 403, 404, 409}, name
             return status != 403
 
         await check_matrix(admin, [(name, row[0]) for name, row in NEEDS.items()], is_allowed)
