@@ -79,6 +79,8 @@ class _Jobs:
         self._db = db
         self._celery = Celery(broker=f"chronos://{servers}/")
         self._celery.conf.broker_transport_options = _CELERY
+        # By default, Celery gives up on a send long before a failover has ended.
+        self._celery.conf.task_publish_retry_policy = {"max_retries": None, "interval_max": 0.2}
         self.sent = set()
         self.stop = trio.Event()
         #: The longest time that a publish to the Python topic has taken.
@@ -128,12 +130,12 @@ def _pids(cluster):
 def _own_mb(pid):
     """Return a process's resident memory without its mapped files."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon")) / 1000
+    return sum(int(line.split()[1]) for line in lines if line.startswith("RssAnon")) / 1000
 
 
 async def _watch_memory(cluster, peaks):
     pids = _pids(cluster)
-    with suppress(OSError, StopIteration):  # A process was killed.
+    with suppress(OSError):  # A process was killed.
         while True:
             peaks[-1] = max(peaks[-1], *map(_own_mb, pids))
             await trio.sleep(0.1)
