@@ -1,7 +1,8 @@
 """Effects: publishes, replacements, cancels and reschedules, in one columnar encoding.
 
-An *effect* is one change that a transaction makes. It is a `Verb` and a row of a batch. The options
-of a replace or keep, its *terms*, are packed into the first bytes of the row's payload.
+An *effect* is one change that a transaction makes. It is a `Verb` and a row of a batch. A replace or
+a keep has options, such as `max_wait`. The class `Terms` holds them, and they are packed into the
+first bytes of the row's payload.
 """
 
 from __future__ import annotations

@@ -434,7 +434,7 @@ class Leadership(Replication, LeaderEpoch):
         self._move()
 
     def _move(self) -> None:
-        """Tell whoever waits for replication to check again: `_begin`, or later the committer."""
+        """Wake the task that waits for replication: `_begin` at first, and later the committer."""
         if self._partition is None:
             self._moved.set()
         else:

@@ -1,8 +1,8 @@
 """Turns a sequence of effects on one partition into the parts of a single ATOMIC record.
 
-An *effect* is one change to an event: a publish, replace, keep, reschedule or cancel. Each is a row
-of a batch, with a `Verb`. Later effects see the results of earlier ones, and an offset from
-`_first_offset` on belongs to an event that this same plan adds.
+An *effect* is one change to an event: a publish, replace, keep, reschedule or cancel. Each is stored
+as a `Verb` and one row of an event batch. Later effects see the results of earlier ones. The events
+that this same plan adds have the offsets from `_first_offset` on.
 
 A request can be stored well after it was *called*, for example after retries. An event that has
 fired meanwhile, but was pending at the call, may then still count as pending; see `FiredEvents`.
