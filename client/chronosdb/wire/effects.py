@@ -75,6 +75,12 @@ class Terms(NamedTuple):
         return self.called_ms == UNTIL_STARTED
 
 
+def check_verbs(verbs: bytes) -> None:
+    """Raise InvalidArgument if one of the bytes is not a `Verb`."""
+    if max(verbs, default=0) > max(Verb):
+        raise InvalidArgument(f"an effect has an unknown verb; 0 to {max(Verb)} are allowed")
+
+
 def has_call_times(verbs: bytes) -> bool:
     """Tell whether some effects may apply to events that have fired."""
     return Verb.REPLACE_UNSTARTED in verbs or Verb.KEEP_UNSTARTED in verbs

@@ -20,7 +20,7 @@ from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.runs import decode_running, decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Effects, Terms, Verb, packed
+from chronosdb.wire.effects import Effects, Terms, Verb, check_verbs, packed
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.letters import Selection
 from chronosdb.wire.messages.replay import ReplayBy
@@ -180,6 +180,7 @@ def _effects(data: bytes) -> Feature:
     """Check that a transaction's verbs and rows are rejected, or lose only their terms."""
     verbs, _, blob = data.partition(b"|cut|")
     try:
+        check_verbs(verbs)
         effects, longest_ms = decode_effects(m.TopicEffects("t", verbs, memoryview(blob)))
     except (ProtocolError, InvalidArgument) as error:
         return error_feature(error)

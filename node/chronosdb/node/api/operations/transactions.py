@@ -12,7 +12,7 @@ from chronosdb.node.api.resources import on_group, on_session
 from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.writing.transactions import Inputs
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb
+from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb, check_verbs
 from chronosdb.wire.errors import InvalidArgument
 
 _VERBS: Final = {
@@ -85,7 +85,7 @@ class TransactionOperations(BaseSession):
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
         self._require(m.Transact)
-        if any(max(one.verbs) > max(Verb) for one in effects):
-            raise InvalidArgument(f"an effect has an unknown verb; 0 to {max(Verb)} are allowed")
+        for one in effects:
+            check_verbs(one.verbs)
         self._require(transact_kind(effects))
         self.policy.charge(sum(len(one.verbs) for one in effects))
