@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from chronosdb.raft import (
@@ -74,6 +76,34 @@ def test_a_learner_never_stands_for_election():
     world.run(30)
     assert world.replicas["n3"].term == term
     assert not world.replicas["n3"].is_leader
+
+
+def test_an_idle_learner_gets_few_heartbeats_and_stays_in_contact(monkeypatch):
+    world = _bootstrapped()
+    world.boot("n3")
+    world.run(2)
+    leader, _ = world.leader()
+    receivers = Counter()
+    send = world.send
+
+    def counted(sender, peer, message):
+        receivers[peer] += sender == leader
+        return send(sender, peer, message)
+
+    monkeypatch.setattr(world, "send", counted)
+    for _ in range(200):
+        world.run(0.1)
+        assert world.replicas["n3"].has_leader_contact
+    assert 3 * receivers["n3"] <= max(receivers.values())
+
+
+def test_an_idle_learner_hears_of_a_change_at_once():
+    world = _bootstrapped()
+    world.boot("n3")
+    world.run(2)
+    world.do(CreateTopic("news", 1))
+    world.run(0.15)
+    assert "news" in world.replicas["n3"].view.topics
 
 
 def test_removing_voters_shrinks_the_quorum():
