@@ -278,6 +278,12 @@ def test_a_retry_is_listed_only_where_its_event_has_moved():
     check(group(), publish(1), RECEIVE, nack(hours=2), SPLIT, AUDIT)
 
 
+def test_a_cancel_reaches_past_an_event_of_its_id_that_has_moved():
+    uses = [publish(n, key, id="b", replace=True) for n, key in enumerate(["bob", None, "bob"], 1)]
+    cancel = step("cancel", via="native", id="b", key="bob", reach="queued")
+    check(group(), *uses, SPLIT, cancel, AUDIT)
+
+
 def test_a_brief_pause_keeps_a_run_that_jitter_delays():
     def schedule(verb, **fields):
         return "schedule", {"via": "native", "verb": verb, "name": "s", **fields}

@@ -24,8 +24,12 @@ def earlier(
     """Follow an event's link, if it has one. A proposal passes its staging's `stored_result`."""
     if not state.results.has_links:
         return None
-    result = (stored or state.results.get)(_result_id(offset))
-    return result - 1 if result and state.dedup.is_known(result - 1) else None
+    while result := (stored or state.results.get)(_result_id(offset)):
+        offset = result - 1
+        # An event that a split has moved away still leads to those before it.
+        if offset not in state.moved.offsets:
+            return offset if state.dedup.is_known(offset) else None
+    return None
 
 
 def last_fired(staging: Staging, newest: int) -> int | None:
