@@ -42,8 +42,8 @@ test: $(READY) ## run all tests except the soak tests (under 10 minutes on two c
 test-fast: $(READY) ## run the tests that take under a second each
 	$(BIN)/pytest -q -m "not slow and not soak"
 
-soak: $(NEIGHBOURS)/.ready ## run the long tests and extra seeds that `make test` skips
-	$(PYTEST) -m soak
+soak: $(NEIGHBOURS)/.ready ## run the long tests and extra seeds that `make test` skips (30 minutes), or share K of N: make soak SHARE="0 3"
+	$(PYTEST) -m soak -p tests.compat.selection --share $(or $(SHARE),0 1)
 
 check: $(READY) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check .

@@ -1,6 +1,6 @@
-"""A pytest plugin that chooses among a release's tests.
+"""A pytest plugin that chooses among a release's tests, or a share of the soak tests.
 
-It is copied into the release's tree, so it imports nothing from this one.
+It is copied into a release's tree, so it imports nothing from this one.
 """
 
 from __future__ import annotations
