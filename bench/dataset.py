@@ -22,6 +22,7 @@ from bench import page_cache
 from bench.filling import fill
 from bench.lab import Lab
 from bench.load import HOUR_MS, Load, now_ms
+from bench.memory import Memory, watching_peaks
 from bench.node_process import NodeProcess
 from bench.receiving import until_fired
 
@@ -80,8 +81,8 @@ class Manifest:
 
     load: Load
     clock_ms: int
-    #: Peak resident memory of the node that stored the events.
-    fill_peak_rss_bytes: int
+    #: The peaks of the node that stored the events.
+    fill_memory: Memory
     #: Duration of a start with the files evicted.
     cold_start_s: float
     #: Windows below this index have fired or were cancelled.
@@ -163,14 +164,14 @@ def _fill(lab: Lab, home: Path, shape: Shape) -> Manifest:
     load = Load(TOPIC, shape.count, now_ms() + 24 * HOUR_MS, shape.window_ms)
     load = replace(load, windows=shape.windows, batch=shape.batch, callers=shape.callers)
     with NodeProcess(home) as node:
-        fill(lab, node.address, load)
-        _wait_for_index(home)
-        peak_rss_bytes = node.peak_rss_bytes()
+        with watching_peaks(node.pid) as peaks:
+            fill(lab, node.address, load)
+            _wait_for_index(home)
         node.stop()
     page_cache.evict(home)
     with NodeProcess(home) as node:
         node.stop()
-    return Manifest(load, now_ms(), peak_rss_bytes, node.ready_s)
+    return Manifest(load, now_ms(), peaks, node.ready_s)
 
 
 def _wait_for_index(home: Path) -> None:

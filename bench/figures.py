@@ -28,17 +28,6 @@ class Row(NamedTuple):
 ROWS: Final = (
     *(
         Row(
-            f"Capacity of {size}: the highest rate that kept both p99 under 25 ms for 70 s",
-            "bench",
-            "capacity",
-            "{events/s}/s",
-            f"{size}, local disk, 48 partitions",
-            postgres,
-        )
-        for size, postgres in (("1 node", "1 node, local disk, PostgreSQL"), ("3 nodes", None))
-    ),
-    *(
-        Row(
             f"{case} for 12 s: publish p50; publish p99; lateness p99",
             "bench",
             "production",
@@ -48,16 +37,13 @@ ROWS: Final = (
         )
         for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
     ),
-    Row("Lateness p99 at 20,000 events/s", "peers", "lateness 20000", "{p99 ms} ms"),
     Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
-    Row("Drain 1.2 M events with scattered due times", "peers", "scattered", "{events/s}/s"),
     Row("Publish batches of 1,000", "peers", "sustained", "{events/s}/s"),
-    Row("Publish single events on 64 connections", "peers", "connections", "{events/s}/s"),
     Row(
-        "10 M pending: restart after `kill -9`; peak memory while loading",
+        "10 M pending: restart after `kill -9`; peak own memory and mapped files while loading",
         "bench",
         "pending",
-        "{restart s} s; {fill peak RSS MB} MB",
+        "{restart s} s; {fill own MB} and {fill mapped MB} MB",
         "12,400,000 stored",
         None,
     ),

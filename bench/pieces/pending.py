@@ -11,6 +11,7 @@ from bench.case import Case, Figures, Piece
 from bench.dataset import LARGE, TOPIC, Shape, open_dataset
 from bench.lab import Lab
 from bench.load import HOUR_MS, Load
+from bench.memory import Memory
 from bench.node_process import NodeProcess
 from bench.publishing import publish
 from bench.receiving import list_pending, until_state
@@ -42,12 +43,15 @@ def _measure(shape: Shape, lab: Lab) -> Figures:
         with dataset.node() as node:
             kept = replace(more, first=more.first + CANCELLED, count=INSERTED - CANCELLED)
             lab.run(until_state, node.address, TOPIC, kept.edge_ids(), "pending")
+            memory = Memory.of(node.pid)
             return {
                 "pending": pending,
                 **figures,
-                "fill peak RSS MB": manifest.fill_peak_rss_bytes / 1e6,
+                "fill own MB": manifest.fill_memory.own_bytes / 1e6,
+                "fill mapped MB": manifest.fill_memory.mapped_bytes / 1e6,
                 "restart s": node.ready_s,
-                "restart RSS MB": node.rss_bytes() / 1e6,
+                "restart own MB": memory.own_bytes / 1e6,
+                "restart mapped MB": memory.mapped_bytes / 1e6,
             }
 
 

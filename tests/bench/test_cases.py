@@ -158,9 +158,7 @@ def test_the_generated_pages_match_the_records() -> None:
 
 def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
     rates = {"ChronosDB": [1000, 17_572, 90_000], "Redis": [5]}
-    text = figures.table(
-        {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
-    )
+    text = figures.table({"bench": Record(), "peers": Record([table("sustained", None, **rates)])})
     assert "| 17,600/s | (not measured)/s |" in text
 
 
