@@ -62,6 +62,14 @@ async def keep_busy(db, mode, longest_s, ids, stop):
         await trio.sleep(0.2)
 
 
+async def until_drained(db, longest_s):
+    """Wait until the workers have finished all jobs, but not for ever."""
+    with trio.move_on_after(60 + 10 * longest_s):
+        for mode in MODES:
+            while (await db.group(mode, "g")).lag:  # noqa: ASYNC110
+                await trio.sleep(0.5)
+
+
 async def _disturb(cluster, rounds, on_fault):
     """Alternate a rolling restart of all nodes with a `kill -9` of a leader."""
     for number in range(rounds):
@@ -142,10 +150,7 @@ async def run_jobs(directory, size, rounds, longest_s, *, kills_workers=False):
                 nursery.start_soon(keep_busy, db, mode, longest_s, published, stop)
             await _disturb(cluster, rounds, on_fault)
             stop.set()
-        with trio.move_on_after(60 + 10 * longest_s):
-            for mode in MODES:
-                while (await db.group(mode, "g")).lag:  # noqa: ASYNC110
-                    await trio.sleep(0.5)
+        await until_drained(db, longest_s)
         return count_outcomes(published, fleet)
 
 

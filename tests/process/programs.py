@@ -17,13 +17,20 @@ import trio
 class Program:
     """A script of this environment, which is killed with its children when the block ends."""
 
-    def __init__(self, directory: Path, server: str, script: str, *arguments: str) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        server: str,
+        script: str,
+        *arguments: str,
+        wrapper: tuple[str, ...] = (),
+    ) -> None:
         self._home = tempfile.TemporaryDirectory()
         self._output = Path(self._home.name, "output")
         home = dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), self._home.name)
         with self._output.open("ab") as output:
             self.process = subprocess.Popen(
-                [Path(sys.executable).with_name(script), *arguments],
+                [*wrapper, Path(sys.executable).with_name(script), *arguments],
                 cwd=directory,
                 env=os.environ | home | {"CHRONOS_SERVER": server, "PYTHONUNBUFFERED": "1"},
                 stdout=output,

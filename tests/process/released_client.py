@@ -1,6 +1,6 @@
 """A user's program that `rolling_upgrade` runs with the released client library.
 
-python released_client.py SERVERS
+python released_client.py SERVERS [CA TOKEN]
 """
 
 import os
@@ -53,7 +53,8 @@ def check_administration(db):
 
 
 if __name__ == "__main__":
-    with connect(sys.argv[1], timeout=60) as client:
+    credentials = dict(zip(("tls", "token"), sys.argv[2:], strict=False))
+    with connect(sys.argv[1], timeout=60, **credentials) as client:
         client.create_topic(TOPIC, 3, max_attempts=1)
         client.create_topic(f"{TOPIC}.dlq")
         check_events(client)

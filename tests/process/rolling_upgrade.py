@@ -5,7 +5,7 @@
 Nodes of both versions are killed with SIGKILL, also after finalizing. A released version is
 extracted from git and uses this environment's libraries. The load and checker come from
 `tests.process.load`. The released client runs against the mixed cluster, the finalized cluster and
-an upgraded standalone node.
+an upgraded standalone node. A worker of each version runs long jobs throughout.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -26,12 +26,13 @@ import trio
 from rich.console import Console
 
 from chronosdb.client import ChronosError, Client, Conflict, InvalidArgument, connect
-from chronosdb.raft import LATEST_LEVEL, Options
+from chronosdb.raft import LATEST_LEVEL, FeatureLevel, Options
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.load.display import workplace
 from tests.process.load.plan import HEALED_MS, SETTINGS, Plan
 from tests.process.load.run import Load, run_load
 from tests.process.load.world import TOPIC
+from tests.process.upgrade_jobs import long_jobs
 from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
@@ -69,10 +70,10 @@ def extract(revision: str, directory: Path) -> Version:
     return version
 
 
-async def run_released_client(released: Version, servers: str) -> None:
+async def run_released_client(released: Version, servers: str, *credentials: str) -> None:
     program = Path(__file__).with_name("released_client.py")
     with trio.fail_after(_STEP_TIMEOUT_S):
-        await trio.run_process([*released, sys.executable, "-P", program, servers])
+        await trio.run_process([*released, sys.executable, "-P", program, servers, *credentials])
     click.echo("the released client works")
 
 
@@ -91,6 +92,14 @@ class RollingUpgrade(Load):
         super().__init__(directory, plan, recorder)
         self.cluster.wrapper = self._released = released
         self._level = level_of(released)
+        self._directory = directory
+
+    def _connect(self):
+        return connect(self.cluster.servers, timeout=60, **self.cluster.credentials)
+
+    async def _run_released_client(self) -> None:
+        credentials = self.cluster.credentials.values()
+        await run_released_client(self._released, self.cluster.servers, *credentials)
 
     def _newer_options(self) -> tuple[str, ...]:
         return ()  # `_restart` passes them to the current version.
@@ -99,10 +108,18 @@ class RollingUpgrade(Load):
         # Leases outlast a change of leader only from feature level 4 on.
         self.world.recorder.saw("settings", {**SETTINGS, "lease_grace_ms": 0})
         await self._expect_not_finalized()
-        await self._upgrade(kill=False)
-        await self._roll_back()
-        await self._upgrade(kill=True)
-        await self._finalize()
+        outcomes: dict[str, int] = {}
+        jobs = long_jobs(self._directory, self.cluster, (self._released, CURRENT), outcomes)
+        # Older versions lack some of the group modes.
+        async with jobs if self._level >= FeatureLevel.V2 else nullcontext():
+            await self._upgrade(kill=False)
+            await self._roll_back()
+            await self._upgrade(kill=True)
+            await self._finalize()
+        faults = ["lost"]
+        if self._level >= FeatureLevel.V4:
+            faults += ["started twice", "overlapping"]
+        self.stage.problems += [f"long jobs were {one}" for one in faults if outcomes.get(one)]
 
     async def _upgrade(self, *, kill: bool) -> None:
         for name in self.cluster.nodes:
@@ -111,10 +128,10 @@ class RollingUpgrade(Load):
             if name != "n3":
                 await self._expect_not_finalized()
                 # Each version is the controller during one restart of the other.
-                async with connect(self.cluster.servers, timeout=60) as db:
+                async with self._connect() as db:
                     await db.cluster.transfer("n1" if kill else "n3")
             if name == "n2":
-                await run_released_client(self._released, self.cluster.servers)
+                await self._run_released_client()
 
     async def _roll_back(self) -> None:
         """n1 receives a metadata snapshot of the current version; the others find one on disk."""
@@ -131,17 +148,17 @@ class RollingUpgrade(Load):
         await self.cluster.command("upgrade", "finalize", "--yes")
         status = json.loads(await self.cluster.command("upgrade", "status", "--json"))
         assert status["feature_level"] == LATEST_LEVEL, status
-        async with connect(self.cluster.servers, timeout=60) as db:
+        async with self._connect() as db:
             await db.update_topic(TOPIC, max_pending=10**9)
         async with self._restart("n1", CURRENT, "refused rollback", kill=True):
             await expect_refusal(self.cluster["n1"].process, self._released)
         for name in ("n2", "n3"):
             async with self._restart(name, CURRENT, "finalized restart", kill=True):
                 pass
-        await run_released_client(self._released, self.cluster.servers)
+        await self._run_released_client()
 
     async def _expect_not_finalized(self) -> None:
-        async with connect(self.cluster.servers, timeout=60) as db:
+        async with self._connect() as db:
             if self._level:
                 with suppress(Conflict):  # An old node answers that it has nothing to finalize.
                     await db.cluster.finalize_upgrade()
@@ -156,7 +173,7 @@ class RollingUpgrade(Load):
         """Force a compaction with commands that are logged and then rejected."""
 
         async def fill(name: str) -> None:
-            async with connect(self.cluster.servers, timeout=60) as db:
+            async with self._connect() as db:
                 for _ in range(Options().compact_entries // _FILLERS):
                     with pytest.raises(InvalidArgument, match="unknown setting"):
                         await db.create_topic(name, unknown=1)
@@ -196,7 +213,7 @@ class RollingUpgrade(Load):
 
     async def _until_in_sync(self) -> None:
         with trio.fail_after(_STEP_TIMEOUT_S):
-            async with connect(self.cluster.servers, timeout=60) as db:
+            async with self._connect() as db:
                 while True:
                     with suppress(ChronosError):
                         partitions = await db.cluster.topic(TOPIC)
@@ -251,18 +268,19 @@ async def _continue_life(db: Client, number: int) -> None:
 )
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--rate", type=click.FloatRange(min=10), default=1000.0, show_default=True)
-def main(revisions: tuple[str, ...], seed: int, rate: float) -> None:
+@click.option("--secure", is_flag=True, help="Use TLS and authentication; not with 8d2c59e.")
+def main(revisions: tuple[str, ...], seed: int, rate: float, secure: bool) -> None:
     """Roll a cluster from each release to this version and back under load; check the history."""
-    sys.exit(not all(_upgrade_from(revision, seed, rate) for revision in revisions))
+    sys.exit(not all(_upgrade_from(revision, seed, rate, secure=secure) for revision in revisions))
 
 
-def _upgrade_from(revision: str, seed: int, rate: float) -> bool:
+def _upgrade_from(revision: str, seed: int, rate: float, *, secure: bool) -> bool:
     """Run the whole test from one release, and return whether every guarantee was kept."""
     click.echo(f"upgrading from {revision}")
     with workplace("chronos-upgrade-") as place:
         released = extract(revision, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
-        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, varies_fsync=False)
+        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, varies_fsync=False, secure=secure)
         result, verdict = run_load(place.path, plan, partial(RollingUpgrade, released))
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
         place.keep = not result.kept
