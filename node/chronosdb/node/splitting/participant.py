@@ -221,7 +221,8 @@ class Participant:
         topic = await self._broker.lookup(partial(self._broker.topic, request.topic))
         spare_bytes = await self._env.threads.run(self._opener.spare_bytes)
         self._follow()
-        job = self._jobs.get(topic.id)
+        # A node that is stopping no longer follows the metadata, so it vouches for nothing.
+        job = None if self._nursery is None else self._jobs.get(topic.id)
         topic = topic if job is None else job.topic
         leaders = []
         if job is not None and job.split.phase is not SplitPhase.COPYING:
