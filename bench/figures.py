@@ -40,7 +40,7 @@ ROWS: Final = (
     Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
     Row("Publish batches of 1,000", "peers", "sustained", "{events/s}/s"),
     Row(
-        "10 M pending: restart after `kill -9`; peak own memory and mapped files while loading",
+        "At least 10 M pending: restart after `kill -9`; peak own memory and mapped files while loading",
         "bench",
         "pending",
         "{restart s} s; {fill own MB} and {fill mapped MB} MB",
