@@ -76,7 +76,9 @@ def try_mutant(pristine: Path, mutant: Mutant) -> Trial:
     mutated = mutant.mutated(pristine)
     with TemporaryDirectory(prefix="mutant-") as folder:
         tree = Path(folder)
-        copy_tree(pristine, tree)
+        # Linking is much faster than copying, but the mutated file must not be a link.
+        shutil.copytree(pristine, tree, copy_function=os.link, dirs_exist_ok=True)
+        (tree / mutant.file).unlink()
         (tree / mutant.file).write_text(mutated)
         return _check(tree, mutant.selection, mutant.budget_s)
 
