@@ -60,6 +60,7 @@ def test_other_lines_do_not_displace_audit_records(stalled):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_a_node_with_a_bad_setting_exits_although_nobody_reads_why():
     out, into = full_pipe()
     command = [sys.executable, "-m", "chronosdb.node", "--lease-grace", "bad"]

@@ -166,6 +166,7 @@ def test_a_generated_id_that_is_used_again_replaces_its_task(db, name, remind, m
 
 
 @pytest.mark.usefixtures("db")
+@pytest.mark.soak
 def test_a_continuation_bypasses_the_outbox(server, name, tmp_path):
     site = Site(f"chronos://{server}/{name}", tmp_path)
     tasks = site.app.tasks
@@ -220,6 +221,7 @@ def test_only_what_may_be_a_continuation_waits_out_an_outage(remind, running, se
 
 
 @pytest.mark.usefixtures("db")
+@pytest.mark.soak
 def test_a_retry_that_is_the_first_send_of_its_process_outlasts_an_outage(tmp_path):
     listen = "--listen", f"127.0.0.1:{free_port()}"
     site = Site(f"chronos://{listen[1]}?timeout=1s", tmp_path)

@@ -264,6 +264,7 @@ def test_the_length_includes_what_a_client_has_only_buffered(connection):
     assert JOBS(connection).purge() == 9
 
 
+@pytest.mark.soak
 def test_a_send_without_a_node_takes_one_timeout(tmp_path, monkeypatch):
     with running_node(tmp_path) as address:
         connection = Connection(f"chronos://{address}?timeout=1s")
@@ -404,6 +405,7 @@ def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path, i
             connection.close()
 
 
+@pytest.mark.soak
 def test_a_longer_retry_policy_extends_a_send_through_an_outage(tmp_path):
     listen = "--listen", f"127.0.0.1:{free_port()}"
     with Connection(f"chronos://{listen[1]}?timeout=600ms") as connection, ExitStack() as nodes:

@@ -208,6 +208,7 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
     assert db.group(f"{name}.celery", "celery").lag == 0
 
 
+@pytest.mark.soak
 def test_the_example_of_the_guide(server, db, name, tmp_path):
     module, sending, moving, tenants, *_ = steps(read("docs/celery.md"))
     (tmp_path / "shop.py").write_text(module.body.replace(ADDRESS, f"{server}/{name}"))

@@ -217,6 +217,7 @@ def enqueue_unknown_task(jobs, site, db, **options):
 
 
 @pytest.mark.parametrize("is_occurrence", [False, True])
+@pytest.mark.soak
 def test_a_task_of_a_new_release_waits_for_a_worker_that_has_it(jobs, bare, db, is_occurrence):
     header = import_module("chronosdb.contrib.django.recurring").DECLARED_BY
     meta = {header: bare.prefix} if is_occurrence else {}
@@ -228,6 +229,7 @@ def test_a_task_of_a_new_release_waits_for_a_worker_that_has_it(jobs, bare, db, 
             until(lambda: db.story(*event).of("django").state == "acked")
 
 
+@pytest.mark.soak
 def test_a_task_that_no_worker_has_ends_as_a_dead_letter(jobs, bare, db):
     with bare.configured(unknown_task_wait=1) as site:
         topic, _ = enqueue_unknown_task(jobs, site, db)
@@ -393,6 +395,7 @@ def test_the_worker_relays_the_outbox(jobs, bare, db, vendor, request):
     assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
 
 
+@pytest.mark.soak
 async def test_a_worker_outlasts_a_node_that_dies_during_its_start(jobs, bare, tmp_path):
     # The command stops between its setup and its second connection, until the node is gone.
     pausing = """
@@ -523,6 +526,7 @@ def test_a_task_that_kills_its_workers_is_reported_finished(jobs, site, db):
     pytest.fail("task_finished was not sent")
 
 
+@pytest.mark.soak
 def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
     (folder := tmp_path / "ticks").mkdir()
     entry = {"task": "tests.contrib.django_jobs.tick", "args": [str(folder)]}

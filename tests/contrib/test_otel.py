@@ -59,6 +59,7 @@ def linked(span) -> list[int]:
     return [link.context.span_id for link in span.links]
 
 
+@pytest.mark.soak
 async def test_a_handler_starts_a_trace_that_links_to_its_producer(traces, db, chronos_broker):
     with traces.span("request") as request:
         await db.publish("orders", b"", message_id="7", after="30d")

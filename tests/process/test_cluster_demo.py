@@ -28,6 +28,7 @@ def free_pair() -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_three_nodes_lose_nothing_when_one_is_killed(tmp_path: Path) -> None:
     """Every acknowledged event is stored once and consumed, and the node rejoins the ISR."""
     found: list[Findings] = []

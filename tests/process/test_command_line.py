@@ -63,6 +63,7 @@ async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: P
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> None:
     """Covers a time without a zone, an unknown topic, a missing event and an unreachable node."""
     node = await start_node()
@@ -85,6 +86,7 @@ async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode) -> None:
     """The command exits with 130 and says how to resume. Lines already read are published."""
     node = await start_node()

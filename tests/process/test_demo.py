@@ -63,6 +63,7 @@ async def test_the_demo_reports_no_violations(log: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.soak
 async def test_a_stopped_demo_removes_its_node_and_directory(
     log: Path, tmp_path: Path, number: signal.Signals
 ) -> None:

@@ -36,6 +36,7 @@ PROGRAMS: Final = sorted(set(EXAMPLES.glob("*.py")) - {EXAMPLES / "recurring_tim
 
 
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
+@pytest.mark.soak
 async def test_an_example_finishes_without_warnings(path: Path, start_node: StartNode) -> None:
     node = await start_node()
     with trio.fail_after(20):
@@ -50,6 +51,7 @@ async def test_an_example_finishes_without_warnings(path: Path, start_node: Star
     assert done.stdout.decode().splitlines()[-1] == LAST_WORDS[path.name]
 
 
+@pytest.mark.soak
 async def test_the_worker_example_retries_every_failed_reminder(
     start_node: StartNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

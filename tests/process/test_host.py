@@ -65,6 +65,7 @@ async def test_idle_connections_leave_descriptors_for_logs_and_monitoring(start_
         assert await http_get(http, "/health") == (200, "OK")
 
 
+@pytest.mark.soak
 async def test_a_node_advertises_its_name_not_the_address_behind_it(start_node):
     peer = f"localhost:{free_port()}"
     listen = f"localhost:{free_port()}"
@@ -103,6 +104,7 @@ def test_the_systemd_unit_pulls_in_the_network_that_it_waits_for():
     assert "Wants=network-online.target\nAfter=network-online.target" in unit
 
 
+@pytest.mark.soak
 def test_a_node_whose_log_is_not_read_serves_stops_and_writes_it_at_the_next_start(tmp_path):
     program = Path(sys.executable).with_name("chronos-node")
     command = [program, "--data-dir", tmp_path, "--listen", "127.0.0.1:0", "--http", "off"]
@@ -128,6 +130,7 @@ def test_a_node_whose_log_is_not_read_serves_stops_and_writes_it_at_the_next_sta
     assert not (tmp_path / "unwritten-log").exists()
 
 
+@pytest.mark.soak
 def test_a_worker_that_fails_exits_although_its_log_is_not_read(tmp_path):
     (tmp_path / "app.py").write_text("raise RuntimeError('x' * 1_000_000)")
     command = [Path(sys.executable).with_name("chronos"), "worker", "app"]

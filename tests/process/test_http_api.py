@@ -56,6 +56,7 @@ async def kill_group(process):
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="curl is not installed")
 @with_workers
+@pytest.mark.soak
 async def test_the_readme_line_and_a_worker_need_only_curl(tmp_path, workers):
     async with serving(tmp_path, workers) as node, client(node.http) as http:
         environment = {"PATH": os.environ["PATH"]}

@@ -15,6 +15,7 @@ from tests.process.harness import client
 LIMIT = 64
 
 
+@pytest.mark.soak
 async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] <= 3 * LIMIT:
         pytest.skip("the system allows too few open files")

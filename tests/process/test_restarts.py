@@ -131,6 +131,7 @@ async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_corrupt_views_are_rebuilt(start_node: StartNode) -> None:
     """The node logs the rebuild and loses no events."""
     node = await start_node()

@@ -29,6 +29,7 @@ async def test_health_and_readiness(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
     """The second node reports the address, and the first keeps running."""
     first = await start_node()
@@ -42,6 +43,7 @@ async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
     first = await start_node()
     with pytest.raises(NodeDied) as refused:
@@ -51,6 +53,7 @@ async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
     """The second node reports which process holds the lock, and the first keeps running."""
     first = await start_node()
@@ -63,6 +66,7 @@ async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_a_directory_of_another_node(start_node: StartNode) -> None:
     """A node id mismatch is a configuration error, so the exit code is 2."""
     first = await start_node("--node-id", "ann")

@@ -206,6 +206,7 @@ async def test_an_exception_in_the_with_block_closes_the_client(server: str) -> 
     await in_thread(server, work)
 
 
+@pytest.mark.soak
 async def test_closing_the_client_fails_retrying_threads(
     start_node: StartNode,
 ) -> None:
@@ -282,6 +283,7 @@ async def test_sync_results_have_the_attributes_of_async_results(server: str) ->
     await in_thread(server, work)
 
 
+@pytest.mark.soak
 async def test_replay_read_ahead_is_bounded_in_bytes(server: str) -> None:
 
     def work(db: SyncClient, _: str) -> None:

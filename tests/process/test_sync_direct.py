@@ -108,6 +108,7 @@ async def test_a_recreated_or_deleted_topic_is_noticed(start_node: StartNode, on
     await with_client(node.address, work)
 
 
+@pytest.mark.soak
 async def test_the_loop_finishes_a_slow_publish_without_repeating_it(
     start_node: StartNode, on_loop
 ) -> None:
@@ -194,6 +195,7 @@ SIGNALLED = """
 """
 
 
+@pytest.mark.soak
 async def test_a_borrower_can_be_interrupted(start_node: StartNode) -> None:
     program = """
     with contextlib.suppress(KeyboardInterrupt):

@@ -97,6 +97,7 @@ async def test_a_dropped_client_stops_its_thread(start_node: StartNode) -> None:
     assert await run(start_node, program) == ("", 1)
 
 
+@pytest.mark.soak
 async def test_greenlets_wait_cooperatively_and_leak_nothing(start_node: StartNode) -> None:
     program = """
         import asyncio, gevent

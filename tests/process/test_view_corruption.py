@@ -27,6 +27,7 @@ async def fail_to_get(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("damage", "exit_code"), [(corrupt, 1), (truncate, -signal.SIGBUS)])
+@pytest.mark.soak
 async def test_corruption_found_by_a_request_leads_to_a_rebuild(start_node, damage, exit_code):
     node = await start_node(wrapper=("sh", "-c", 'ulimit -c 0; exec "$@"', "sh"))
     async with client(node) as db:

@@ -60,6 +60,7 @@ async def site(start_node: StartNode, tmp_path: Path):
         yield db, lambda command: Program(tmp_path, node.address, *command.split())
 
 
+@pytest.mark.soak
 async def test_sigterm_drains_a_worker_started_with_run(site) -> None:
     db, start = site
     await db.publish_many("sleep", [Event(payload=b"1")] * 9)
@@ -70,6 +71,7 @@ async def test_sigterm_drains_a_worker_started_with_run(site) -> None:
         assert 0 < (await db.groups("sleep"))[0].lag == 9 - worker.output.count("sleeping")
 
 
+@pytest.mark.soak
 async def test_exiting_from_asyncio_under_a_running_handler_is_no_crash(site) -> None:
     """`asyncio.run` then cancels every task at once, including those of the connection."""
     db, start = site

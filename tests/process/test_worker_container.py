@@ -52,6 +52,7 @@ async def answers(url: str, text: str) -> int:
     return response.status_code
 
 
+@pytest.mark.soak
 async def test_a_worker_waits_answers_probes_and_ends_at_its_limit(site) -> None:
     (db, start) = site
     http = free_address()

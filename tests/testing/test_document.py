@@ -17,6 +17,7 @@ BLOCKS = re.findall(
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_the_examples_pass(tmp_path):
     for number, block in enumerate(BLOCKS):
         (tmp_path / f"test_example_{number}.py").write_text(block)

@@ -169,6 +169,7 @@ def test_a_leftover_sidecar_below_the_start_is_removed(disk, log):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_concurrent_readers_get_correct_records_or_out_of_range(tmp_path):
     log = open_log(OsDisk(), directory=str(tmp_path))
     written: dict[int, Record] = {}

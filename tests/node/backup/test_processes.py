@@ -20,6 +20,7 @@ async def test_recover_leaves_a_foreign_directory_alone(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_one_command_resumes_a_paused_restore(tmp_path):
     vault = str(tmp_path / "vault")
     old = NodeProcess(tmp_path / "old", tmp_path / "old.log", ("--http", "off"))

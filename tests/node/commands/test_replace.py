@@ -55,6 +55,7 @@ async def assert_whole(db, successor):
     assert (await db.get("t", "a")).state == "pending"
 
 
+@pytest.mark.soak
 async def test_a_machine_is_replaced_again_and_again(nodes, db):
     node = nodes.nodes["n2"]
     for successor in ("n2.1", "n2.1-2"):

@@ -134,6 +134,7 @@ async def test_letters_without_a_group_stay_listed(clock, caplog):
         assert "2 dead letter(s) of topic t cannot be retried" in caplog.text
 
 
+@pytest.mark.soak
 async def test_one_request_retries_more_than_a_page_and_a_log_record(clock):
     settings = {"segment_bytes": 64 * 1024, "record_cache_bytes": 0}
     async with topic_broker(clock, topic=ONCE, **settings) as (node, client), node.library() as db:

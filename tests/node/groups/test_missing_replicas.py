@@ -35,6 +35,7 @@ async def first_attempts(member: ClusterConsumer, ms: float) -> list[Delivery]:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_other_schedules_fire_on_time_and_can_be_changed(nodes) -> None:
     await nodes.topic(replication=3)
     raft_leader = await nodes.raft_leader()
@@ -59,6 +60,7 @@ async def test_other_schedules_fire_on_time_and_can_be_changed(nodes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 async def test_blocked_occurrences_are_stored_once(nodes) -> None:
     raft_leader = await nodes.raft_leader()
     key, lost = await strict_topic(nodes, "t", raft_leader)

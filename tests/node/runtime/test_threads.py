@@ -119,6 +119,7 @@ def test_calls_beyond_the_limit_wait_for_a_thread() -> None:
     in_trio(scenario)
 
 
+@pytest.mark.soak
 def test_threads_exit_when_the_pool_is_collected() -> None:
     found: list[threading.Thread] = []
 

@@ -131,6 +131,7 @@ async def test_a_failure_during_shutdown_is_reported(scripted: Callable[..., Wor
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.soak
 async def test_a_worker_that_ignores_sigterm_is_killed(
     scripted: Callable[..., Worker], caplog: pytest.LogCaptureFixture
 ) -> None:
