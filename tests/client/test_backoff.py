@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from chronosdb.client.network.retry import Redial, Retry
 from chronosdb.client.runtime.backoff import Backoff
 
 
@@ -31,3 +32,11 @@ def test_waits_never_overflow() -> None:
 def test_invalid_backoff_is_rejected(first: float, cap: float, times: float) -> None:
     with pytest.raises(AssertionError):
         Backoff(first, cap, times)
+
+
+def test_an_outage_does_not_delay_the_reconnect_after_the_next_loss():
+    redial = Redial(Retry(timeout_s=30, backoff=Backoff(first_s=0.05), unit=lambda: 0))
+    redial.after_loss_s(lasted_s=60)
+    pauses_s = [redial.after_failure_s() for _ in range(10)]
+    assert pauses_s[-1] == 2
+    assert redial.after_loss_s(lasted_s=0.1) == 0.1
