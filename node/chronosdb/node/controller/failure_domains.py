@@ -37,8 +37,8 @@ class Outage(NamedTuple):
         loss = f"the loss of {self.domain.kind} {self.domain.name} would stop"
         if self.stops_metadata:
             return (
-                f"{loss} the whole cluster, which would have no majority of its voters left; run"
-                f" nodes in at least three {self.domain.kind}s, and the votes move by themselves"
+                f"{loss} the whole cluster, which would have no majority of its voters left; the"
+                f" votes spread by themselves once nodes are up in at least three {self.domain.kind}s"
             )
         count = self.partitions.total()
         first, *others = sorted(self.partitions)
