@@ -148,6 +148,15 @@ def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues):
     assert wakeups == len(set(dues))
 
 
+@pytest.mark.parametrize("turn_ms", [1 << 8, 1 << 16, 1 << 24])
+def test_a_timer_of_a_batch_that_is_one_whole_turn_away_waits_for_it(turn_ms):
+    wheel = Wheel(0)
+    near = [(due_ms, due_ms) for due_ms in range(1, 200)]
+    insert(wheel, [*near, (turn_ms, 0)])
+    assert expire(wheel, turn_ms - 1) == near
+    assert expire(wheel, turn_ms) == [(turn_ms, 0)]
+
+
 def test_only_a_crowded_slot_cascades_before_it_is_due():
     for count, wakeup_ms in ((1024, 1_000), (1025, 768)):
         wheel = Wheel(0)
