@@ -139,7 +139,8 @@ class Group:
     key_concurrency: int | None = None
     key_rate: float | None = None
     #: Each (partition, key) that has had a delivery in this hour, under this rate and leader.
-    served: set = field(default_factory=set)
+    #: The value tells whether an orderly change of leader has logged that.
+    served: dict = field(default_factory=dict)
     #: How often each key was delivered while (partition, other key) has been waiting.
     overtaken: dict = field(default_factory=dict)
 
@@ -702,7 +703,7 @@ class Model:
         # An event that has ended may use up its key's turn.
         others -= {event.key, *(one.key for one in self.passed_over(group))}
         group.outcomes[event].state = "running"
-        group.served.add((event.partition, event.key))
+        group.served[event.partition, event.key] = False
         starved = []
         for key in others if group.mode == "fair" and group.consumer == "http" else ():
             turns = group.overtaken.setdefault((event.partition, key), Counter())
@@ -737,7 +738,7 @@ class Model:
         if (outcome := group.outcomes[event]).state == "running":
             outcome.attempt += started
             if not started:  # Its key gets back its turn, and the rate that it has used.
-                group.served.discard((event.partition, event.key))
+                group.served.pop((event.partition, event.key), None)
                 for (partition, _), turns in group.overtaken.items():
                     turns[event.key] -= partition == event.partition and turns[event.key] > 0
             outcome.state = "retrying" if outcome.attempt > 1 else "waiting"
@@ -760,13 +761,17 @@ class Model:
         """Forget what a partition's leader had not logged: it has restarted, or is another node.
 
         The `resumed` pairs of group and event go on running, because their consumers report them.
-        An orderly change keeps the keys' rates.
+        An orderly change logs the keys' rates.
         """
         if any(group.consumer != "native" for group in self.groups.values()):
             self.leases_unknown_until = self.now + 0.5  # Nobody can ask those that pull.
         for group in self.groups.values():
             group.overtaken.clear()
-            group.served = {line for line in group.served if is_orderly or line[0] != partition}
+            for line in [line for line in group.served if line[0] == partition]:
+                if is_orderly:
+                    group.served[line] = True
+                elif not group.served[line]:
+                    del group.served[line]
             for event in self.fired[partition]:
                 outcome = group.outcomes[event]
                 if outcome.state in UNFINISHED and (group.name, event) not in resumed:
@@ -783,7 +788,9 @@ class Model:
         for partition in range(before):
             self.change_leader(partition, (), is_orderly=True)
         for group in self.groups.values():
-            group.served = {(n, key) for p, key in group.served for n in range(p, after, before)}
+            group.served = {
+                (n, key): True for p, key in group.served for n in range(p, after, before)
+            }
         events = self.events
         newest = {one: self._newest(one.partition, one.content.id) for one in events}
         for event in events:
@@ -908,7 +915,7 @@ class Model:
     def saw_race(self, first, stored, offsets):
         """Learn the order in which the only partition has fired its events from position `first` on.
 
-        After a jump, its overdue timers race with the effects that waited, whose offsets begin at
+        Overdue timers and effects race with the other effects that waited, whose offsets begin at
         `stored`. Return False unless the same events have fired, and the timers in their order.
         """
         wanted = [one.offset for one in self.fired[0][first:]]

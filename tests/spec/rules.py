@@ -78,11 +78,15 @@ class Rules:
         self._began_ms[model.step] = to_ms(trio.current_time() / 3600) - 10
         await getattr(self, name)(**arguments)
         had_effects = max(had_effects, len(model.effects))
+        before = len(model.fired[0]), len(model.logs[0])
+        may_race = any(0 < (one.content.at or 0) <= model.now for one in model.effects)
         self._posts.update(event.content.payload for event in model.settle())
         await trio.sleep(0.03)
         if len(model.effects) < had_effects:
             await trio.sleep(1.1)  # The relay's longest pause.
             await eventually(audit.stored, self.world, model)
+            if may_race:
+                await eventually(audit.raced, self.world, model, *before)
         if len(model.letters) > self._letters:
             self._letters = len(model.letters)
             await eventually(audit.letters, self.world, model)

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosdb.wire import partition_for
-from tests.spec.model import Settings
+from tests.spec.model import Content, Model, Settings
 from tests.spec.programs import Program, run
 
 CHANGES = ("native", "blocking", "http", "transaction")
@@ -282,6 +282,30 @@ def test_a_cancel_reaches_past_an_event_of_its_id_that_has_moved():
     uses = [publish(n, key, id="b", replace=True) for n, key in enumerate(["bob", None, "bob"], 1)]
     cancel = step("cancel", via="native", id="b", key="bob", reach="queued")
     check(group(), *uses, SPLIT, cancel, AUDIT)
+
+
+def test_a_rate_that_a_split_has_logged_outlasts_a_crash():
+    limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
+    work = step("work", group="g")
+    crash = step("restart", how="crash", partition=0)
+    check(group("fair", "http"), limit, publish(1), publish(2), work, SPLIT, crash, RECEIVE)
+
+
+def test_effects_that_waited_may_fire_by_due_time():
+    full = [step("limit_pending", via="native", count=1), publish(1, at=9.5)]
+    times = {2: 9.5, 3: None, 4: 1.5}
+    waiting = [publish(number, via="transaction", at=at) for number, at in times.items()]
+    lifted = step("limit_pending", via="native", count=0)
+    check(*full, *waiting, step("advance", hours=2), lifted, AUDIT)
+
+
+@pytest.mark.parametrize("offsets", [[0, 1], [0, 1, 2, 2], [1, 0, 2]], ids=str)
+def test_a_race_excuses_no_lost_repeated_or_reordered_timer(offsets):
+    model = Model(Settings())
+    for number in range(3):
+        model.publish(Content(f"e{number}", None, number))
+    assert not model.saw_race(0, 2, offsets)
+    assert model.saw_race(0, 2, [2, 0, 1])
 
 
 def test_a_brief_pause_keeps_a_run_that_jitter_delays():
