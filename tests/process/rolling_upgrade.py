@@ -160,7 +160,7 @@ class RollingUpgrade(Load):
     async def _expect_not_finalized(self) -> None:
         async with self._connect() as db:
             if self._level:
-                with suppress(Conflict):  # An old node answers that it has nothing to finalize.
+                with suppress(Conflict):  # Before the first upgrade, there is nothing to finalize.
                     await db.cluster.finalize_upgrade()
                 assert (await db.cluster.upgrade_status()).feature_level == self._level
                 return

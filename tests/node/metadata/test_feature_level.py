@@ -81,6 +81,17 @@ async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
         assert levels(nodes) == {0}
 
 
+async def test_an_old_node_does_not_pass_an_upgrade_off_as_finalized(autojump_clock):
+    async with (
+        mixed(autojump_clock, old=["n1"], level=4) as nodes,
+        nodes.library() as db,  # It asks n1 first.
+    ):
+        await trio.sleep(3)
+        assert (await db.cluster.upgrade_status()).blockers
+        with pytest.raises(Conflict, match="still have to be upgraded: n1"):
+            await db.cluster.finalize_upgrade()
+
+
 async def test_a_machine_is_recorded_once_the_upgrade_is_finalized(autojump_clock):
     async with (
         mixed(autojump_clock, old=["n1"], level=4, machine="m") as nodes,

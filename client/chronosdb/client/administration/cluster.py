@@ -8,6 +8,7 @@ from typing import Final
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.common.arguments import check_count, check_name, check_text
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_PARTITIONS_PER_TOPIC, MAX_REPLICATION
 from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 
@@ -130,7 +131,10 @@ class ClusterAdmin:
         Raises:
             Conflict: no reachable node is new enough to report it.
         """
-        return (await self._cluster.call(m.DescribeUpgrade(0))).status
+        status = (await self._cluster.call(m.DescribeUpgrade(0))).status
+        if blocker := _unnoticed_upgrade(status):
+            status.blockers.append(blocker)
+        return status
 
     async def finalize_upgrade(self) -> UpgradeStatus:
         """Enable the new version's data formats. Afterwards no node can be downgraded.
@@ -138,7 +142,10 @@ class ClusterAdmin:
         Raises:
             Conflict: a node runs an older version, or is unreachable.
         """
-        return (await self._cluster.call(m.FinalizeUpgrade(0))).status
+        status = (await self._cluster.call(m.FinalizeUpgrade(0))).status
+        if blocker := _unnoticed_upgrade(status):
+            raise Conflict(f"cannot finalize the upgrade: {blocker}")
+        return status
 
     async def resume_restore(self) -> int:
         """End a restore that was made with `--paused`, and return the number of resumed groups.
@@ -150,3 +157,12 @@ class ClusterAdmin:
 
     async def _describe(self, topic: str | None) -> m.ClusterReply:
         return await self._cluster.call(m.DescribeCluster(0, topic))
+
+
+def _unnoticed_upgrade(status: UpgradeStatus) -> str:
+    """Say what blocks an upgrade that the answering node is too old to notice, or return ""."""
+    newest = max((node.level or 0 for node in status.nodes), default=0)
+    if newest <= status.supported_level:
+        return ""
+    older = [node.name for node in status.nodes if (node.level or 0) < newest]
+    return f"these nodes still have to be upgraded: {', '.join(older)}"

@@ -49,7 +49,9 @@ def _show(app: App, state: UpgradeStatus) -> None:
 
 
 def _summary(state: UpgradeStatus) -> str:
-    if state.feature_level >= state.supported_level:
+    # The node that has answered may not be upgraded yet.
+    newest = max([state.supported_level, *(node.level or 0 for node in state.nodes)])
+    if state.feature_level >= newest:
         return "finalized"
     if state.blockers:
         return "not ready to finalize"
