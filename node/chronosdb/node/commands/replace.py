@@ -68,6 +68,8 @@ def replace_disk(app: App, /, *, force: bool, yes: bool, **settings: Any) -> Non
         return
     app.output.text([f"{config.node_id} will join as node {successor.node_id}"])
     app.output.note("start chronos-node with the same settings; it then copies its replicas")
+    if not config.auto_rebalance:
+        app.output.note("once it is in sync, run `chronos cluster rebalance` to even out the load")
 
 
 async def check_replaceable(config: Config, db: Client, *, force: bool) -> m.ClusterState:
