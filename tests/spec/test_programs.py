@@ -284,6 +284,20 @@ def test_a_cancel_reaches_past_an_event_of_its_id_that_has_moved():
     check(group(), *uses, SPLIT, cancel, AUDIT)
 
 
+def test_a_split_does_not_multiply_the_gaps_of_a_compaction():
+    values = map(publish, range(1, 5))
+    compacted = [step("advance", hours=25), step("advance", hours=25)]
+    check(
+        publish(9, None),
+        *values,
+        *compacted,
+        group("fair", "http"),
+        SPLIT,
+        AUDIT,
+        cleanup="compact",
+    )
+
+
 def test_a_rate_that_a_split_has_logged_outlasts_a_crash():
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
     work = step("work", group="g")

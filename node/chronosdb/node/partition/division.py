@@ -46,6 +46,8 @@ class Division:
         self._positions = defaultdict[int, PendingSet](PendingSet)
         #: The offsets and positions of firings whose events follow later, in CARRY records.
         self._early: list[tuple[Int64s, Int64s]] = []
+        #: The position below which a compaction may have left gaps.
+        self._compacted_end = 0
 
     def scan(self, log: Log, stop_lsn: int) -> None:
         """Add all of a log's records below `stop_lsn`."""
@@ -72,7 +74,9 @@ class Division:
                 offsets.append(carry.offsets)
                 checksums += map(zlib.crc32, _names(carry.batch))
             elif record.kind == Kind.KEEP:
-                rows = read_keep(record).rows
+                keep = read_keep(record)
+                self._compacted_end = max(self._compacted_end, keep.stop)
+                rows = keep.rows
                 fired.append(rows.offsets)
                 positions.append(rows.positions)
         if offsets:
@@ -88,7 +92,20 @@ class Division:
             hidden.positions.add_all(self._positions.get(other, PendingSet()))
         for offsets, positions in self._early:
             hidden.positions.add_many(_of_members(hidden.offsets, offsets, positions))
+        if partition != self._parent and self._compacted_end:
+            # A gap counts as lag until a group passes it, so only one successor may have it.
+            hidden.positions.add_all(self._gaps())
         return hidden
+
+    def _gaps(self) -> PendingSet:
+        """Return the positions whose events a compaction has removed from the log."""
+        gaps = PendingSet()
+        gaps.add_range(0, self._compacted_end)
+        for positions in self._positions.values():
+            gaps.discard_all(positions)
+        for _, early in self._early:
+            gaps.discard_many(early)
+        return gaps
 
     def _add_events(self, offsets: Int64s, checksums: Int64s) -> None:
         is_at_home = checksums % self._before == self._parent
