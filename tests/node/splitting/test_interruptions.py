@@ -85,6 +85,36 @@ async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
             assert len(await drain(db)) == len(KEYS)
 
 
+async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
+    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+        await nodes.topic(partitions=1)
+        controller = (await nodes.raft_leader()).name
+        leader, stale = (name for name in nodes.nodes if name != controller)
+        await db.cluster.transfer(leader, topic="t", partition=0)
+        await fill(db, "old")
+        async with db.consume("t", group="held", mode="shared") as events:
+            await events.receive(1)  # The split waits for this job.
+            await db.split_topic("t", 2, wait=False)
+            await trio.sleep(1)
+            nodes.hosts.isolate(stale, [controller, leader])
+            await trio.sleep(3)
+        await db.split_topic("t", 2)
+        await db.cluster.transfer(leader, topic="t", partition=0)
+        await fill(db, "new")
+        nodes.hosts.heal()
+        nodes.hosts.isolate(stale, [controller])
+        await trio.sleep(5)
+        assert nodes[stale].view.topics["t"].partitions == 1
+        for more in ("newer", "newest"):  # The child's log outgrows the parent's former end.
+            await fill(db, more)
+            nodes.hosts.heal()
+        await trio.sleep(10)
+        await db.cluster.transfer(stale, topic="t", partition=1)
+        found = await drain(db, mode="shared")
+        assert len({event.message_id for event in found}) == len(found) == 4 * len(KEYS)
+        assert not [name for name in folders(nodes[stale]) if "aside" in name]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("torn", "step"), [soak(True, 1), (True, 7)], ids=["all", "sample"])
 async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn, step):

@@ -237,9 +237,15 @@ class ReplicaManager:
         return None if replica is None else replica.follower_reads
 
     def committed(self, identity: PartitionId) -> tuple[Log, int] | None:
-        """Return a replica's log and the end of its committed records, or None if it is not open."""
+        """Return a replica's log and the end of its committed records, for a split to copy.
+
+        Return None if the log is not open, or if it knows of a newer epoch than this node's metadata.
+        The split may then have been committed, and the later records belong to this partition alone.
+        """
         replica = self._replicas.get(_key(identity))
         if replica is None or replica.opened is None or replica.is_corrupt:
+            return None
+        if replica.floor > replica.assignment.epoch:
             return None
         return replica.opened.log, replica.opened.state.applied_lsn
 
