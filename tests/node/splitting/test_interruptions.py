@@ -85,6 +85,25 @@ async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
             assert len(await drain(db)) == len(KEYS)
 
 
+async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clock):
+    async with broker(clock) as node:
+        async with node.library() as db:
+            await db.create_topic("t")
+            await fill(db, "old")
+            await db.split_topic("t", 2)
+        await node.stop()
+        # This is what a kill leaves between deleting the marker and syncing the directory.
+        marker = f"/data/partitions/{folders(node)[-1]}.removed"
+        node.disk.open(marker, create=True).close()
+        node.disk.fsync_dir("/data/partitions")
+        node.disk.unlink(marker)
+        await node.start()
+        await node.crash()
+        await node.start()
+        async with node.library() as db:
+            assert len(await drain(db)) == len(KEYS)
+
+
 async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
     async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)

@@ -72,6 +72,9 @@ def remove_orphans(
 
     With `node_id`, also remove the partitions that were reassigned away from that node.
     """
+    # A killed process may have deleted a marker without syncing that. A later power cut would bring
+    # the marker back, beside a partition that is in use by then.
+    disk.fsync_dir(data_dir.partitions)
     known = {topic.id: topic for topic in cluster.topics.values()}
     for name in disk.listdir(data_dir.partitions):
         marked = PartitionId.of_directory(name.removesuffix(_MARKER))
