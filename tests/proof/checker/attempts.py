@@ -25,6 +25,7 @@ def _check_letters(tables: Tables, verdict: Verdict) -> None:
     if not tables.letters:
         return
     by_log = tables.delivered.all().by("log")
+    failed = _failed_attempts(tables)
     for (log, group, offset), (reason, line) in tables.letters.items():
         rows = by_log.get(log, tables.delivered.none())
         own = rows.where(
@@ -35,13 +36,28 @@ def _check_letters(tables: Tables, verdict: Verdict) -> None:
         # A connection that breaks between a claim and its response also counts as a crash.
         needed = 1 if crashed else _max_attempts(tables, log) or 1
         verdict.judge("I19", "dead letters", 1)
-        if len(own) < needed:
+        delivered = set(zip(own["position"].tolist(), own["attempt"].tolist(), strict=True))
+        # A running job continues as the redelivery of its event, so it can fail a later attempt.
+        positions = {position for position, _ in delivered}
+        continued = {one for one in failed[log, group] - delivered if one[0] in positions}
+        if len(own) + len(continued) < needed:
             text = f"{name} is a dead letter, but handlers had it {len(own)} of {needed} times"
             verdict.violate("I19", text, (line, None))
         elif crashed and all((rows["line"] == at).sum() > 1 for at in own["line"]):
             verdict.violate(
                 "I19", f"{name} was blamed for a crash but never ran alone", place(own, 0)
             )
+
+
+def _failed_attempts(tables: Tables) -> defaultdict[tuple[int, str], set[tuple[int, int]]]:
+    """Return the (position, attempt) pairs that handlers have nacked, by log and group."""
+    failed = defaultdict(set)
+    for one in tables.seen("gave up"):
+        seen = one.seen
+        attempts = seen.get("attempt", ())
+        for partition, *pair in zip(seen["partition"], seen["position"], attempts, strict=False):
+            failed[tables.log(seen["topic"], partition), seen["group"]].add(tuple(pair))
+    return failed
 
 
 def _check_kills(tables: Tables, verdict: Verdict) -> None:
