@@ -17,6 +17,8 @@ from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import DataDir, Draft, Log, LogMissing, Point, Record, with_journal
 from chronosdb.wal.codec import encode_group
+from chronosdb.wal.journal import ENTRY
+from chronosdb.wal.record import HEADER_BYTES
 from tests.crash.log_script import LOG_ID, OPTIONS, Expected
 from tests.crash.watch import Tally, Watch
 from tests.support.data_loss import remove
@@ -74,7 +76,9 @@ class JournalScript:
 
     def commit(self) -> None:
         """Give some logs a write group each, as leader or follower, in one commit."""
-        chosen = self._rng.sample(list(self._logs.values()), self._rng.randint(1, 3))
+        self._commit(self._rng.sample(list(self._logs.values()), self._rng.randint(1, 3)))
+
+    def _commit(self, chosen: list[Log]) -> None:
         groups = {log: [self._drafts() for _ in range(self._rng.choice((1, 2)))] for log in chosen}
         sizes = {log: sum(d.nbytes for group in groups[log] for d in group) for log in chosen}
         for log in chosen:
@@ -113,6 +117,18 @@ class JournalScript:
         log = self._any()
         self._expected[log.directory].written += log.append(self._drafts(500))
         log.sync()
+
+    def meet_the_journal(self) -> None:
+        """Commit records whose LSNs are those at which the journal is about to copy them."""
+        log = self._any()
+        self._journal.reserve()
+        copy_lsn = self._journal._staged_lsn + HEADER_BYTES + ENTRY.size + len(log.name)
+        while (gap := copy_lsn - log.end_lsn - HEADER_BYTES) >= 0:
+            filler = bytes(gap if gap <= OPTIONS.max_record_bytes else 1000)
+            self._expected[log.directory].written += log.append([Draft(1, 0, [filler])])
+            log.sync()
+        if log.end_lsn == copy_lsn:
+            self._commit([log])
 
     def truncate(self) -> None:
         log = self._any()
@@ -252,6 +268,7 @@ class JournalScript:
 _ACTIONS: Final = (
     JournalScript.commit,
     JournalScript.write_directly,
+    JournalScript.meet_the_journal,
     JournalScript.truncate,
     JournalScript.reset,
     JournalScript.recreate,
@@ -260,4 +277,4 @@ _ACTIONS: Final = (
     JournalScript.clear,
     JournalScript.crash,
 )
-_WEIGHTS: Final = (12, 2, 3, 1, 1, 1, 2, 1, 2)
+_WEIGHTS: Final = (12, 2, 1, 3, 1, 1, 1, 2, 1, 2)

@@ -6,9 +6,15 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 
+import pytest
+
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import DataDir, Draft, Journal, Log, LogOptions, Record, WalError
+from chronosdb.wal.journal import ENTRY
 from chronosdb.wal.journal_replay import read_journal, remove_journal, replay
+from chronosdb.wal.layout import segment_path
+from chronosdb.wal.record import HEADER_BYTES
+from chronosdb.wal.segment import file_position
 
 DATA = DataDir("/d")
 DIRECTORY = DATA.partition("1-0")
@@ -74,6 +80,30 @@ def test_a_power_cut_during_a_truncation_leaves_the_old_log_or_the_new() -> None
             break
         assert after_a_power_cut(one.disk) in ([b"kept"], [b"kept", b"discarded"])
     assert after_a_power_cut(one.disk) == [b"kept"]
+
+
+@pytest.mark.parametrize("ahead", [-1, 0, 1])
+def test_a_copied_record_in_a_torn_commit_is_not_taken_for_the_journals_own(ahead: int) -> None:
+    """A record at its own LSN in the journal would seem to prove that the commit was durable."""
+    one = Journaled()
+    copy_lsn = HEADER_BYTES + ENTRY.size + len(one.log.name)
+    first = bytes(copy_lsn + ahead - HEADER_BYTES)
+    one.log.append([Draft(1, 0, [first])])
+    one.log.sync()
+    one.commit(b"torn")
+    one.disk.crash()
+    one.disk.damage(segment_path(DATA.journal, 0), file_position(0, 0), bytes(4))
+    assert not read_journal(one.disk, DATA.journal).damage
+
+
+def test_a_record_that_would_be_copied_to_its_own_lsn_is_replayed() -> None:
+    one = Journaled()
+    first = bytes(ENTRY.size + len(one.log.name))
+    one.log.append([Draft(1, 0, [first])])
+    one.log.sync()
+    one.commit(b"a")
+    one.commit(b"b")
+    assert after_a_power_cut(one.disk) == [first, b"a", b"b"]
 
 
 def test_entries_after_a_void_mark_are_replayed() -> None:

@@ -36,8 +36,8 @@ JOURNAL_BYTES_MAX: Final = 64 * MIB
 #: The bounds of the space that is allocated ahead, which limits the size of one commit.
 _AHEAD_MIN: Final = 32 * KIB
 _AHEAD_MAX: Final = 4 * MIB
-#: The most that an entry and its journal record add to the records.
-_OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
+#: The most that an entry, an empty entry before it and their journal record add to the records.
+_OVERHEAD: Final = HEADER_BYTES + 2 * (ENTRY.size + 255)
 
 
 @final
@@ -247,6 +247,12 @@ class Journal:
         name = log.name
         head = ENTRY.pack(log.last_base_lsn, lsn, committed_lsn, len(raw), len(name))
         nbytes = ENTRY.size + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
+        if raw and self._staged_lsn + nbytes - len(raw) == lsn:
+            # The copies would lie at their own LSNs. If this commit were torn, recovery would take
+            # them for later records of the journal, and report damage. An empty entry moves them.
+            self._add(log, lsn, b"", committed_lsn)
+            self._add(log, lsn, raw, committed_lsn)
+            return
         self._staged_lsn += nbytes
         self.nbytes += nbytes
         self._buffers += (head, name, raw)
