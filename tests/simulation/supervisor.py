@@ -192,7 +192,7 @@ class Supervisor:
     async def _stop(self) -> None:
         try:
             await self.computer.stop()
-        except _DISK_ERRORS as error:
+        except (*_DISK_ERRORS, RemovedFromCluster) as error:
             self._check_exit([error])
             await self.computer.kill()
             self.saw("stop", code=1)
