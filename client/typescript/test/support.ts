@@ -76,6 +76,8 @@ export function gate() {
 export class Cable {
   /** "cut" refuses everything, "silent" swallows it, and "deaf" breaks at a response. */
   state: "up" | "cut" | "silent" | "deaf" = "up";
+  /** Requests whose path ends in this word are swallowed in any state. */
+  swallows: string | undefined;
   #sent = "";
   readonly #sockets = new Set<net.Socket>();
   readonly #server = net.createServer((near) => {
@@ -87,6 +89,7 @@ export class Cable {
     }
     near.on("data", (data) => {
       this.#sent += data.toString();
+      if (this.swallows && data.includes(`/${this.swallows} HTTP/1.1`)) return;
       if (this.state === "cut") near.destroy();
       else if (this.state !== "silent") far.write(data);
     });
@@ -109,6 +112,11 @@ export class Cable {
   /** Count the requests whose path ends in this word. */
   requests(word: string): number {
     return this.#sent.split(new RegExp(`/${word}(?:\\?\\S*)? HTTP/1.1`)).length - 1;
+  }
+
+  /** The first receipt that a request has named. */
+  get receipt(): string | undefined {
+    return /"receipts":\["(.*?)"/.exec(this.#sent)?.[1];
   }
 
   cut(): void {

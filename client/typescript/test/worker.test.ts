@@ -166,6 +166,41 @@ describe("a worker", { concurrency: true }, () => {
     assert.deepEqual((await outcome(db, topic, "a", "acked")).failures, []);
   });
 
+  it("keeps the lease of a finished job while a silent node holds up its ack", async (t) => {
+    const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: LEASE_MS } });
+    const cable = await Cable.lay();
+    await db.publish(topic, { id: "a", json: 1 });
+    const far = await client(t, `${cable.url},${given("URL")}`);
+    far.worker(topic, "g", () => (cable.state = "silent"));
+    await until(() => cable.state === "silent");
+    let repeats = 0;
+    db.worker(topic, "g", () => repeats++);
+    await outcome(db, topic, "a", "acked");
+    cable.cut();
+    assert.equal(repeats, 0);
+  });
+
+  for (const verdict of ["ack", "nack"]) {
+    it(`does not repeat a job that is delivered again before its ${verdict} arrives`, async (t) => {
+      const { db, topic } = await setUp(t, { settings: PATIENT });
+      const cable = await Cable.lay();
+      cable.swallows = verdict;
+      await db.publish(topic, { id: "a", json: 1 });
+      const started: string[] = [];
+      (await client(t, cable.url)).worker(topic, "g", ({ id }) => {
+        started.push(id);
+        if (verdict === "nack") throw new Reject("no");
+      });
+      // The group forgets the delivery, as a new leader does.
+      await postToGroup(topic, "release", { receipts: [await until(() => cable.receipt)] });
+      await db.publish(topic, { id: "b", json: 1 });
+      await until(() => started.length > 1);
+      cable.swallows = undefined;
+      await outcome(db, topic, "a", verdict === "ack" ? "acked" : "dead");
+      assert.deepEqual(started, ["a", "b"]);
+    });
+  }
+
   it("aborts a call whose lease it cannot renew", async (t) => {
     const { topic } = await setUp(t, { settings: { ack_timeout_ms: 1000, max_attempts: 1000 } });
     const cable = await Cable.lay();
@@ -289,11 +324,15 @@ async function fetchAhead(t: TestContext, topic: string) {
   return { open };
 }
 
-async function resetGroup(topic: string, to: string) {
-  const response = await fetch(`${given("URL")}/api/v1/topics/${topic}/groups/g/reset`, {
+function resetGroup(topic: string, to: string) {
+  return postToGroup(topic, "reset", { to, force: true });
+}
+
+async function postToGroup(topic: string, action: string, body: object) {
+  const response = await fetch(`${given("URL")}/api/v1/topics/${topic}/groups/g/${action}`, {
     method: "POST",
     headers: { "content-type": "application/json" },
-    body: JSON.stringify({ to, force: true }),
+    body: JSON.stringify(body),
   });
   assert(response.ok, await response.text());
 }

@@ -40,6 +40,8 @@ export class Leases {
   readonly #group: Group;
   readonly #onLost: (lease: Lease, error: ChronosError) => void;
   readonly #held = new Map<string, Lease>();
+  /** The leases whose ack or nack no node has confirmed yet, by receipt. */
+  readonly #finished = new Map<string, Lease>();
   #timer: NodeJS.Timeout | undefined;
   #tickMs = Infinity;
 
@@ -52,12 +54,14 @@ export class Leases {
    * Start renewing a delivery's lease, until it is dropped. `askedAt` is when its pull began.
    *
    * Return undefined if the event is already held, as when a new leader delivers it again. The call
-   * that has the event then continues under the new lease.
+   * that has the event then continues under the new lease. If that call has finished, its verdict
+   * is on the way, and settles this delivery too.
    */
   hold(
     { receipt, suspicion = 0, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
     askedAt: number,
   ): Lease | undefined {
+    if (this.#finished.has(receipt)) return undefined;
     const receivedAt = performance.now();
     const times = term(receivedAt, delivery.lease_ms);
     this.#tickWithin(delivery.lease_ms / 20);
@@ -77,6 +81,19 @@ export class Leases {
   /** Stop renewing a lease, and return whether it was still held. */
   drop(lease: Lease): boolean {
     return this.#isHeld(lease) && this.#held.delete(placeOf(lease.event));
+  }
+
+  /**
+   * Go on renewing a dropped lease until `forget`. One node may hold up its verdict for longer than
+   * the lease lasts, or than a new leader waits to hear of it.
+   */
+  keepFinished(lease: Lease): void {
+    this.#finished.set(lease.receipt, lease);
+    this.#tickWithin(lease.event.lease_ms / 20);
+  }
+
+  forget(lease: Lease): void {
+    this.#finished.delete(lease.receipt);
   }
 
   /**
@@ -110,12 +127,14 @@ export class Leases {
    * leader delays no other.
    */
   #tick(): void {
-    if (this.#held.size === 0) this.close();
+    if (this.#held.size + this.#finished.size === 0) this.close();
+    const live = [...this.#held.values()].filter(
+      (lease) => performance.now() < (lease.excusedUntil ?? 0) || this.check(lease),
+    );
     const due = new Map<number, Lease[]>();
-    for (const lease of this.#held.values()) {
+    for (const lease of [...live, ...this.#finished.values()]) {
       const { partition } = lease.event;
-      const isExcused = performance.now() < (lease.excusedUntil ?? 0);
-      if ((isExcused || this.check(lease)) && performance.now() >= lease.renewAt) {
+      if (performance.now() >= lease.renewAt) {
         if (!due.has(partition)) due.set(partition, []);
         due.get(partition)?.push(lease);
       }

@@ -2,7 +2,7 @@
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { ChronosError, isRetryable } from "../errors.js";
 import { lostReceipts, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
-import type { Lease } from "./leases.js";
+import type { Lease, Leases } from "./leases.js";
 import type { Report } from "./options.js";
 
 /**
@@ -21,13 +21,15 @@ export class Settler {
   /** The number of leases whose verdict is not yet sent, or not yet confirmed. */
   unsettled = 0;
   readonly #group: Group;
+  readonly #leases: Leases;
   readonly #report: Report;
   readonly #onProgress: () => void;
   /** Invariant: `#drain` is running for each queue. */
   readonly #queues = new Map<string, Lease[]>();
 
-  constructor(group: Group, report: Report, onProgress: () => void) {
+  constructor(group: Group, leases: Leases, report: Report, onProgress: () => void) {
     this.#group = group;
+    this.#leases = leases;
     this.#report = report;
     this.#onProgress = onProgress;
   }
@@ -37,7 +39,11 @@ export class Settler {
     return this.unsettled >= UNSETTLED_MAX || this.#queues.size >= REQUESTS_MAX;
   }
 
+  /** Queue a verdict for a lease. If the lease has ended, only an ack is still sent. */
   add(lease: Lease, verdict: Verdict): void {
+    if (!this.#leases.drop(lease) && verdict !== "ack") return;
+    // A released event may come back with the same receipt, and must then start.
+    if (verdict === "ack" || "nack" in verdict) this.#leases.keepFinished(lease);
     const name = JSON.stringify(verdict);
     const queue = this.#queues.get(name) ?? [];
     if (!this.#queues.has(name)) {
@@ -71,6 +77,7 @@ export class Settler {
           if (failed.has(receipt)) this.#report(explained(error, verdict), event);
         }
       }
+      for (const lease of leases) this.#leases.forget(lease);
       this.unsettled -= leases.length;
       this.#onProgress();
     }

@@ -64,13 +64,13 @@ export class Worker {
     this.#group = new Group(api, name, this.#options.pullWaitMs, this.#options.report);
     const { report, timeoutMs } = this.#options;
     const onProgress = () => this.#changed();
-    const settle = (lease: Lease, verdict: Verdict) => this.#settle(lease, verdict);
-    this.#settler = new Settler(this.#group, report, onProgress);
+    const settle = (lease: Lease, verdict: Verdict) => this.#settler.add(lease, verdict);
     this.#calls = new Calls({ handler, timeoutMs, report, settle, onProgress });
     this.#leases = new Leases(this.#group, (lease, error) => {
       report(error, lease.event);
       this.#calls.abort(lease, error);
     });
+    this.#settler = new Settler(this.#group, this.#leases, report, onProgress);
     this.#closed = this.#run().finally(onStop);
   }
 
@@ -120,7 +120,7 @@ export class Worker {
   async #drain(): Promise<void> {
     // If this fails, the events of the open pull wait for the ack timeout, and use up no attempt.
     const left = this.#group.leave().catch(() => undefined);
-    for (const lease of this.#suspects.splice(0)) this.#settle(lease, UNSTARTED);
+    for (const lease of this.#suspects.splice(0)) this.#settler.add(lease, UNSTARTED);
     let giveUp: NodeJS.Timeout | undefined;
     for (;;) {
       this.#handBack(Infinity);
@@ -208,7 +208,7 @@ export class Worker {
   }
 
   #start(lease: Lease): void {
-    if (hasExpiredHere(lease)) this.#settle(lease, UNSTARTED);
+    if (hasExpiredHere(lease)) this.#settler.add(lease, UNSTARTED);
     else if (this.#leases.check(lease)) this.#calls.start(lease);
   }
 
@@ -235,7 +235,7 @@ export class Worker {
     for (const lease of this.#suspects.splice(0)) {
       const mayStart = this.#interruptAt === undefined && performance.now() < until;
       if (mayStart && !failed.has(lease.receipt)) this.#start(lease);
-      else this.#settle(lease, UNSTARTED);
+      else this.#settler.add(lease, UNSTARTED);
     }
     this.#isClaiming = false;
     this.#changed();
@@ -244,7 +244,7 @@ export class Worker {
   /** Release the buffered events that were received before a time. */
   #handBack(before: number): void {
     while ((this.#buffer[0]?.receivedAt ?? Infinity) < before) {
-      this.#settle(this.#unbuffer() as Lease, UNSTARTED);
+      this.#settler.add(this.#unbuffer() as Lease, UNSTARTED);
       // The handler is slower than measured, so stop fetching ahead until it is measured again.
       this.#calls.meanMs = undefined;
     }
@@ -254,11 +254,6 @@ export class Worker {
     const lease = this.#buffer.shift();
     this.#bufferedBytes -= lease?.event.payload_bytes ?? 0;
     return lease;
-  }
-
-  /** Queue a verdict for a lease. If the lease has ended, only an ack is still sent. */
-  #settle(lease: Lease, verdict: Verdict): void {
-    if (this.#leases.drop(lease) || verdict === "ack") this.#settler.add(lease, verdict);
   }
 
   /**
