@@ -36,7 +36,7 @@ def piece(events: int = 4000, callers: int = 12, count: Sequence[int] = (1, 3)) 
 
 def _measure(requests: int, callers: int, workers: int, keeps: bool, lab: Lab) -> Figures:
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    options = ["--http", address, *worker_options(workers)]
+    options = ["--http", address, "--workers-http", "direct", *worker_options(workers)]
     with (
         lab.home() as home,
         NodeProcess(home, options) as node,

@@ -92,6 +92,7 @@ OTHER = {
     "shutdown_timeout": "0",
     "workers": "4",
     "workers_port": "9200",
+    "workers_http": "direct",
     "advertise": "db1.example:9000",
     "initial_cluster": "n1=10.0.0.1:9001,n2=[fd00::2]:9001",
     "bootstrap": "all",

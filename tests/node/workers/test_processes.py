@@ -7,7 +7,8 @@ import re
 import signal
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -169,6 +170,30 @@ async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers
     page = (await http_get(two.http, "/metrics"))[1]
     for name in NAMES:
         assert f'chronosdb_worker_restarts_total{{worker="{name}"}} 1.0' in page
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("mode", "statuses"), [("auto", [200, 503]), ("direct", [200])])
+async def test_only_a_relayed_http_connection_outlasts_its_worker(tmp_path, mode, statuses) -> None:
+    async with Workers(tmp_path) as workers:
+        workers.options += ("--workers-http", mode)
+        await workers.start()
+        connection = HTTPConnection(workers.http, timeout=30)
+
+        def list_topics() -> int:
+            connection.request("GET", "/api/v1/topics")
+            with connection.getresponse() as response:
+                response.read()
+                return response.status
+
+        with closing(connection), suppress(ConnectionError):
+            seen = [await trio.to_thread.run_sync(list_topics)]
+            for pid in workers.pids().values():
+                os.kill(pid, signal.SIGKILL)
+            seen.append(await trio.to_thread.run_sync(list_topics))
+        await workers.kill()
+        await workers.gone()
+    assert seen == statuses
 
 
 @pytest.mark.soak

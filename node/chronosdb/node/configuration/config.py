@@ -473,6 +473,13 @@ class Config:
         "port plus N. 0: any free ports.",
         high="65471",
     )
+    workers_http: Literal["auto", "relay", "direct"] = setting(
+        "auto",
+        choice("auto", "relay", "direct"),
+        "How workers get HTTP requests. relay: through the supervisor, which responds with 503 if "
+        "a worker crashes, but uses only one core. direct: a worker takes over each connection, "
+        "which ends if it crashes. auto: direct in a cluster, relay on a standalone node.",
+    )
 
     advertise: Address | None = setting(
         "",

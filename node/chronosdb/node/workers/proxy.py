@@ -1,7 +1,7 @@
 """Relays API and dashboard requests to a machine's workers, in turn.
 
-Most requests need no relay, because a worker has their connection (`supervised.py`). The relay is
-for the timeline, and for connections that the supervisor accepted while no worker could take them.
+Where workers take over the connections (`workers_http`, `supervised.py`), the relay is only for the
+timeline, and for connections that the supervisor accepted while no worker could take them.
 Bodies are streamed. The worker authenticates the client and applies all limits.
 """
 

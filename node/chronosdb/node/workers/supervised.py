@@ -1,7 +1,7 @@
 """A worker's node, which also serves its share of the connections to the machine's HTTP port.
 
 A relay costs as much as serving a request, so a supervisor that relayed all of them would limit
-the machine to one core. It passes each connection to a worker instead. That worker asks the
+the machine to one core. It can pass each connection to a worker instead. That worker asks the
 supervisor only for the pages that describe the whole machine.
 """
 

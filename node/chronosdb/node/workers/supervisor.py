@@ -1,6 +1,6 @@
 """The supervisor, which starts the workers in dependency order and keeps them running.
 
-It stores no events and passes HTTP connections on to the workers, so it rarely fails. If it does
+It stores no events and passes HTTP requests or connections on to the workers, so it rarely fails. If it does
 exit, the workers exit too.
 """
 
@@ -91,7 +91,7 @@ class Supervisor:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_on_stop, nursery.cancel_scope)
                 self._tls.start_reloading(nursery)
-                link = await self._serve_http(nursery, pages)
+                link = await self._serve_http(nursery, pages, in_cluster=bool(identity.machine))
                 workers = WorkerSet(
                     config, disk, identity, self._connect, link, processes=self._processes
                 )
@@ -115,7 +115,9 @@ class Supervisor:
                 node_lock.close()
             yield identity
 
-    async def _serve_http(self, nursery: trio.Nursery, pages: WorkerEndpoints) -> SupervisorLink:
+    async def _serve_http(
+        self, nursery: trio.Nursery, pages: WorkerEndpoints, *, in_cluster: bool
+    ) -> SupervisorLink:
         """Open the machine's HTTP port, and the port at which workers ask for its pages."""
         config = self._config
         if config.http is None:
@@ -128,8 +130,12 @@ class Supervisor:
             idle_timeout_ms=config.http_idle_timeout_ms,
             output=output,
         )
+        is_direct = config.workers_http == "direct" or (
+            config.workers_http == "auto" and in_cluster
+        )
+        hand_over = self._hand_over if is_direct else None
         with address_in_errors(str(config.http)):
-            await nursery.start(partial(serve, hand_over=self._hand_over), pages, str(config.http))
+            await nursery.start(partial(serve, hand_over=hand_over), pages, str(config.http))
         [url] = await nursery.start(serve, with_forwarded_client(pages, self._secret), _ANY_PORT)
         return SupervisorLink(self._secret.decode(), str(config.http), url.removeprefix("http://"))
 
