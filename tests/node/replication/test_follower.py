@@ -26,6 +26,7 @@ from chronosdb.node.replication.messages import (
     FenceRequest,
     PlainPoint,
     Status,
+    Trust,
     decode,
 )
 from chronosdb.wal import LogFailed, LogOptions
@@ -286,6 +287,32 @@ async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
         await w["b"].start()
         await w.settled()
         assert w["b"].replica_manager.repairs.quarantined == 0
+
+
+@pytest.mark.parametrize(
+    ("has_bad_disk", "trust"), [(False, Trust.UNVERIFIED), (True, Trust.INCOMPLETE)]
+)
+async def test_a_replica_that_retention_overtook_is_not_taken_for_a_bad_disk(
+    autojump_clock, has_bad_disk, trust
+):
+    """Otherwise one real bad disk among the other two would block every election."""
+    async with world(autojump_clock, "a", "b", **SMALL) as w:
+        await w.leader()
+        await w["b"].crash()
+        if has_bad_disk:
+            _lose_files(w["b"])
+            await w["a"].crash()
+            await w["b"].start()
+            await w["b"].crash()
+            await w["a"].start()
+        w.change(FIRST, leader="a", epoch=2, isr=("a",))
+        await _fill(w, 60)
+        await w["b"].start()
+        await until(lambda: w["b"].replica_manager.status(FIRST).end_lsn >= 4096, 10, every_s=0.005)
+        await w["b"].crash()
+        fences = Fences(w["b"].disk, "/d/fences")
+        assert fences.is_incomplete("1-0")
+        assert fences.trust("1-0") is trust
 
 
 def _lose_files(host: Host) -> None:

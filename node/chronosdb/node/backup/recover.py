@@ -251,7 +251,8 @@ class _Inspector:
         marks = self._watermarks
         trust = self._fences.trust(partition.directory)
         synced_lsn = 0 if marks is None else marks.cell(partition.log_id, Mark.SYNCED_LSN).value
-        if trust is Trust.INCOMPLETE or end_lsn < synced_lsn or self._journal.damage:
+        is_incomplete = self._fences.is_incomplete(partition.directory)
+        if is_incomplete or end_lsn < synced_lsn or self._journal.damage:
             return Condition.INCOMPLETE
         if trust is Trust.UNVERIFIED or self._node_id not in topic.isrs[partition.partition]:
             return Condition.OUT_OF_SYNC

@@ -7,6 +7,9 @@ once enough replicas have responded.
 The file also lists the replicas that this node hosts, so that a lost log is not mistaken for a new
 one. A replica is marked *incomplete* if it lacks committed records. It is marked *unverified* if it
 might, for example because the node was restored from an old disk snapshot.
+
+An incomplete replica is also *overtaken* if it only lagged until retention had deleted what it
+lacked. It has lost nothing that the others still have, so it must not count as a second bad disk.
 """
 
 from __future__ import annotations
@@ -34,6 +37,8 @@ class _File(msgspec.Struct, frozen=True):
     unverified: frozenset[str] = frozenset()
     #: The topic name of each held replica.
     topics: Mapping[str, str] = {}
+    #: The overtaken ones of `parts`. Older versions ignore this, and trust them less.
+    overtaken: frozenset[str] = frozenset()
 
 
 _DECODER: Final = msgspec.json.Decoder(_File)
@@ -64,7 +69,9 @@ class Fences:
         return self._file.topics
 
     def trust(self, name: str) -> Trust:
-        """Return whether a replica is intact, possibly rolled back, or known to lack records."""
+        """Return how far an election can rely on a replica."""
+        if name in self._file.overtaken:
+            return Trust.UNVERIFIED
         if self.is_incomplete(name):
             return Trust.INCOMPLETE
         return Trust.UNVERIFIED if name in self._file.unverified else Trust.WITNESS
@@ -97,8 +104,14 @@ class Fences:
 
     def mark_incomplete(self, *names: str) -> None:
         """Note that replicas have lost records. Durable on return; may raise DiskFull."""
-        if not self._file.parts.issuperset(names):
-            self._write(parts=self._file.parts.union(names))
+        file = self._file
+        if not (file.parts - file.overtaken).issuperset(names):
+            self._write(parts=file.parts.union(names), overtaken=file.overtaken.difference(names))
+
+    def mark_overtaken(self, name: str) -> None:
+        """Note that a lagging replica must be copied anew. Durable on return; may raise DiskFull."""
+        if not self.is_incomplete(name):
+            self._write(parts=self._file.parts | {name}, overtaken=self._file.overtaken | {name})
 
     def mark_unverified(self, names: Collection[str]) -> None:
         """Durably mark the named replicas as possibly missing records. May raise DiskFull."""
@@ -107,7 +120,12 @@ class Fences:
 
     def mark_complete(self, name: str) -> None:
         """Note that a replica has caught up. Durable on return; may raise DiskFull."""
-        self._write(parts=self._file.parts - {name}, unverified=self._file.unverified - {name})
+        file = self._file
+        self._write(
+            parts=file.parts - {name},
+            unverified=file.unverified - {name},
+            overtaken=file.overtaken - {name},
+        )
 
     def forget(self, name: str) -> None:
         """Remove the entries of a replica that this node no longer holds. Raises DiskFull."""
@@ -119,6 +137,7 @@ class Fences:
                 parts=file.parts - {name},
                 held=file.held - {name},
                 unverified=file.unverified - {name},
+                overtaken=file.overtaken - {name},
             )
 
     def _write(self, **changed: Any) -> None:

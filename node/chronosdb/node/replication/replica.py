@@ -121,6 +121,11 @@ class ReplicaContext:
         async with self.fences_lock:
             await self.threads.run(self.fences.mark_incomplete, name)
 
+    async def note_overtaken(self, name: str) -> None:
+        """Note that retention has deleted the records that a replica lacks. Raises DiskFull."""
+        async with self.fences_lock:
+            await self.threads.run(self.fences.mark_overtaken, name)
+
     async def note_unverified(self, name: str) -> None:
         """Note that a replica may lack records that it acknowledged. Raises DiskFull."""
         async with self.fences_lock:
@@ -445,7 +450,10 @@ class Replica:
         )
         try:
             async with self._lock:
-                await self._context.note_incomplete(self._key)
+                if self._open.log.end_lsn < start.lsn:
+                    await self._context.note_overtaken(self._key)
+                else:
+                    await self._context.note_incomplete(self._key)
                 await self._context.threads.run(self._open.log.reset, start)
                 known_lsn = max(self.high_watermark, start.lsn)
                 self._follower = None
