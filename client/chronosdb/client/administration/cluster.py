@@ -161,8 +161,7 @@ class ClusterAdmin:
 
 def _unnoticed_upgrade(status: UpgradeStatus) -> str:
     """Say what blocks an upgrade that the answering node is too old to notice, or return ""."""
-    newest = max((node.level or 0 for node in status.nodes), default=0)
-    if newest <= status.supported_level:
+    if status.newest_level == status.supported_level:
         return ""
-    older = [node.name for node in status.nodes if (node.level or 0) < newest]
+    older = [node.name for node in status.nodes if (node.level or 0) < status.newest_level]
     return f"these nodes still have to be upgraded: {', '.join(older)}"

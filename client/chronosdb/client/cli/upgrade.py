@@ -49,9 +49,7 @@ def _show(app: App, state: UpgradeStatus) -> None:
 
 
 def _summary(state: UpgradeStatus) -> str:
-    # The node that has answered may not be upgraded yet.
-    newest = max([state.supported_level, *(node.level or 0 for node in state.nodes)])
-    if state.feature_level >= newest:
+    if state.feature_level >= state.newest_level:
         return "finalized"
     if state.blockers:
         return "not ready to finalize"

@@ -28,6 +28,11 @@ class UpgradeStatus(Struct, frozen=True, array_like=True):
     #: The responding node's `finalize_upgrade_after`; 0: only an operator finalizes.
     finalize_after_ms: Count
 
+    @property
+    def newest_level(self) -> int:
+        """The highest level that any node supports. The responding node may be an older one."""
+        return max([self.supported_level, *(node.level or 0 for node in self.nodes)])
+
 
 class UpgradeReply(Answer, frozen=True, array_like=True, tag=112):
     """The response to `DescribeUpgrade` and `FinalizeUpgrade`."""
