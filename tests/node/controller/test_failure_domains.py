@@ -160,3 +160,12 @@ async def test_a_removal_warns_once_of_what_it_leaves_at_risk(clock, caplog):
         await nodes["n3"].end_process()
     [warning] = [one.message for one in caplog.records if one.name == "chronosdb.cluster"]
     assert warning.startswith("once n3 is removed, the loss of machine n1 would stop the whole")
+
+
+async def test_a_drain_says_why_it_waits(clock, caplog):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await until_healthy(db, 3)
+        await db.create_topic("t", 1)
+        assert await db.cluster.drain("n3") == 1
+    [warning] = [one.message for one in caplog.records if one.name == "chronosdb.cluster"]
+    assert "no other node can take its replicas of topic 't'" in warning

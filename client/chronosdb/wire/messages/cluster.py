@@ -134,7 +134,7 @@ class Moves(Answer, frozen=True, array_like=True, tag=88):
     """The response to a reassignment request. `left` counts the unfinished replica moves."""
 
     left: Count
-    #: For a drain or removal: whose loss would stop something afterwards.
+    #: For a drain or removal: what holds it up, or whose loss would stop something afterwards.
     warning: str = ""
 
 

@@ -136,7 +136,7 @@ class Operations:
                 return
 
     def departure_warning(self, name: str, *, is_removal: bool) -> str:
-        """Say whose loss would stop something once a node or machine is drained or removed."""
+        """Say what holds up a drain, or whose loss would stop something after it or a removal."""
         view = self._metadata.view
         members = [info for info in view.nodes.values() if not info.has_left]
         leaving = {info.node for info in members if name in {info.node, info.machine}}
@@ -146,7 +146,14 @@ class Operations:
         voters = set(view.voters)
         if is_removal:
             voters = best_voters(sites, voters & sites.keys(), most=self._voters_max)
-        found = outages(sites, voters, reassignment_plan.drained(view, leaving))
+        outcomes = reassignment_plan.drained(view, leaving)
+        stuck = next((topic for topic, after in outcomes if not leaving.isdisjoint(after)), None)
+        if stuck is not None and not is_removal:
+            return (
+                f"the drain of {name} waits, because no other node can take its replicas of topic"
+                f" {stuck.name!r}; add or start a node, or lower the topic's replication"
+            )
+        found = outages(sites, voters, outcomes)
         if not found:
             return ""
         others = f" ({len(found) - 1} more in `chronos cluster status`)" if found[1:] else ""
