@@ -23,7 +23,7 @@ from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import wait_until
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 
@@ -164,7 +164,9 @@ class HeartbeatSender:
             while True:
                 for node in self._listeners():
                     self._send_heartbeat(node)
-                await wait_until(due_s := trio.current_time() + self._pace_s(), self._wake)
+                # The workers of a machine share a clock, so a voter reads their heartbeats together.
+                due_s = next_tick_s(self._pace_s())
+                await wait_until(due_s, self._wake)
                 # A response that waited while this node stood still is no sign of a broken network.
                 stalled_s = max(0.0, trio.current_time() - due_s)
                 for node in self._requested_s:
