@@ -27,6 +27,10 @@ class MetadataFailedError(RaftError):
     """An error (see `__cause__`) has stopped this node's Raft replica. Restart the process."""
 
 
+class JournalFullError(OSError):
+    """An append found no disk space. Unlike a failed fsync, it can safely be repeated."""
+
+
 class StorageCorruptError(RaftError):
     """A metadata file is corrupt or missing; nothing was changed on disk."""
 

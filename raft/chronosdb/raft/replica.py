@@ -212,7 +212,8 @@ class Replica:
     def take_write(self) -> Write:
         """Return the blocking work that makes all changes so far durable.
 
-        Run one at a time, in any thread. If it raises MetadataFailedError, close the replica.
+        Run one at a time, in any thread. If it raises MetadataFailedError, close the replica. If
+        the cause is a write that found no space, you may instead run it again.
         """
         return partial(_write_all, self._store.take_writes())
 

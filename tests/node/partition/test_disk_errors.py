@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from itertools import count
 from typing import Any
@@ -9,9 +10,9 @@ from typing import Any
 import pytest
 import trio
 
-from chronosdb.raft import MetadataFailedError
+from chronosdb.raft import CreateTopic, MetadataFailedError
 from chronosdb.wal import LogCorrupt, LogFailed
-from chronosdb.wire.errors import InvalidArgument, Overloaded
+from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded, Timeout
 from tests.node.partition.support import restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
@@ -183,6 +184,41 @@ async def ack_until_stuck(client: RawClient, deliveries: list[Delivery]) -> int:
         if timeout.cancelled_caught:
             return n
     return pytest.fail("the acks never ran out of disk space")
+
+
+@pytest.mark.parametrize("gets_space", [True, False])
+async def test_a_change_of_the_metadata_waits_for_space(clock, gets_space):
+    async with topic_broker(clock) as (node, _):
+        metadata = node.node.mode.metadata
+        node.disk.capacity = 0
+        with pytest.raises(Timeout):
+            await metadata.submit(CreateTopic("probe", 1, {}))
+        assert node.serves
+        assert "probe" not in metadata.view.topics
+        if gets_space:
+            node.disk.capacity = 1 << 40
+            await trio.sleep(1)
+            await node.crash()
+            await node.start()
+            assert "probe" in node.node.mode.metadata.view.topics
+        else:
+            with trio.fail_after(60):
+                await node.stop()
+
+
+async def test_an_fsync_of_the_metadata_that_finds_no_space_ends_the_node(clock):
+    def fail(call, _details):
+        if call == "fdatasync":
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    async with topic_broker(clock) as (node, _):
+        metadata = node.node.mode.metadata
+        node.disk.overheard = fail
+        with suppress(ChronosError):
+            await metadata.submit(CreateTopic("probe", 1, {}))
+        node.disk.overheard = lambda _call, _details: None
+        assert [type(error) for error in await node.failure()] == [MetadataFailedError]
+        await node.crash()
 
 
 async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock):

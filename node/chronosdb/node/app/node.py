@@ -290,6 +290,8 @@ class Node:
             nursery.start_soon(self._kafka.run, self.service)
             self._webhooks.start(nursery, self.service)
             self._report_ready(identity, mode, backend.consumers)
+            # A cluster's node exits instead, so that the others take over.
+            mode.metadata.waits_for_space = mode.fanout.standalone
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import Final, NamedTuple, Protocol
 
 import trio
@@ -42,6 +43,7 @@ from chronosdb.raft import (
     EnrollNode,
     FeatureLevel,
     Message,
+    MetadataFailedError,
     Noop,
     NotLeadingError,
     Options,
@@ -57,6 +59,8 @@ from chronosdb.raft import (
     encode,
     required_level,
 )
+from chronosdb.raft.errors import JournalFullError
+from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)
@@ -67,6 +71,7 @@ _TICK_STANDALONE_S: Final = 60.0
 #: least and at most.
 _TICK_MIN_S: Final = 0.05
 _TICK_MAX_S: Final = 0.25
+_FULL_DISK_PAUSE_S: Final = 0.5
 #: After an event loop stall of this length, pending messages are read before timeouts are checked.
 _STALL_S: Final = 0.2
 _CATCH_UP_PASSES: Final = 8
@@ -159,6 +164,8 @@ class Metadata:
         self._applied = self._applied_now()
         #: Whether a write of the replica's changes is under way, or has failed.
         self._is_writing = False
+        #: Whether a full disk only delays writes. Otherwise it stops the node.
+        self.waits_for_space = False
         self._must_write = Signal()
         #: The last entry that this node committed as the sole voter.
         self._alone_index = 0
@@ -376,6 +383,21 @@ class Metadata:
         if self._cluster is not None and self._known is not self.view:
             self._update_peers()
 
+    async def _write(self, write: Callable[[], None]) -> None:
+        """Run a write of the replica's changes. Repeat it on a full disk, if `waits_for_space`."""
+        for attempt in count():
+            try:
+                await self._env.threads.run_urgent(write)
+            except MetadataFailedError as error:
+                is_full = isinstance(error.__cause__, DiskFull | JournalFullError)
+                if not (self.waits_for_space and is_full):
+                    raise
+                if not attempt:
+                    logger.warning("the disk is full, so changes to the metadata wait for space")
+                await trio.sleep(_FULL_DISK_PAUSE_S)
+            else:
+                return
+
     async def _keep_writing(self) -> None:
         """Make the replica's changes durable, and then release what has waited for them."""
         channel = self._channel
@@ -390,7 +412,7 @@ class Metadata:
                 channel.begin_write()
             if self._replica.is_dirty:
                 self._is_writing = True
-                await run(self._replica.take_write())
+                await self._write(self._replica.take_write())
                 self._is_writing = False
                 self._must_write.set()  # Messages may have been held meanwhile.
                 self._wake.set()

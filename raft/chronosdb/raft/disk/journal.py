@@ -10,12 +10,13 @@ later, and a crash in between must not lose them.
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 from typing import Self
 
 from chronosdb.raft.disk.record import Entry, encode_group, journal_image, scan
 from chronosdb.raft.disk.storage import File, Storage, Write
-from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
+from chronosdb.raft.errors import JournalFullError, MetadataFailedError, StorageCorruptError
 
 
 class Journal:
@@ -193,7 +194,12 @@ class Journal:
         return partial(self._rewrite_file, image)
 
     def _append(self, records: list[bytes], start: int) -> None:
-        self._file.pwrite(records, start)
+        try:
+            self._file.pwrite(records, start)
+        except OSError as error:
+            if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+                raise JournalFullError(*error.args) from error
+            raise
         self._file.fdatasync()
 
     def _rewrite_file(self, image: bytes) -> None:
