@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -91,6 +91,12 @@ prove: soak ## run the soak tests, then 9 minutes of fault injection: make prove
 
 campaign: $(READY) ## repeat the fault injection with successive seeds: make campaign HOURS=8
 	$(BIN)/python -m tests.prove --hours $(or $(HOURS),8) --seed $(or $(SEED),1)
+
+# The seeds of `make pairs SEED=7` begin at 7000.
+pairs: S := $(or $(SEED),1)
+pairs: $(READY) ## run random programs until all features have met (under an hour; needs Node and redis-server)
+	npm ci --ignore-scripts --prefix client/typescript
+	$(BIN)/python -m tests.handlers --pairs -j 3 real:$(S)000..$(S)020 twin:$(S)000..$(S)007 cluster:$(S)000..$(S)079 node:$(S)000..$(S)249
 
 torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
 	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200

@@ -52,20 +52,16 @@ class Machine:
 
 
 def _simulation(budget: Budget) -> list[str]:
-    seeds = budget.amount(12)
-    first = budget.seed * 10_000
-    span = f"{first}..{first + seeds - 1}"
+    span = _seeds(budget, 12)
     return ["tests.simulate", "--seeds", span, "-j", str(budget.jobs), "--check-replay", "1%"]
 
 
 def _clusters(budget: Budget) -> list[str]:
-    seeds = budget.amount(10)
-    first = budget.seed * 10_000
     return [
         "tests.simulate",
         *("--nodes", "3"),
         *("--trouble", "4"),
-        *("--seeds", f"{first}..{first + seeds - 1}"),
+        *("--seeds", _seeds(budget, 10)),
         *("-j", str(budget.jobs)),
         *("--check-replay", "5%"),
     ]
@@ -104,10 +100,19 @@ def _models(budget: Budget) -> list[str]:
     ]
 
 
-def _programs(package: str, nodes: int, per_minute: float, budget: Budget) -> list[str]:
+def _seeds(budget: Budget, per_minute: float) -> str:
     first = budget.seed * 10_000
-    span = f"{first}..{first + budget.amount(per_minute) - 1}"
-    return [package, "--nodes", str(nodes), "--seeds", span, "-j", str(budget.jobs)]
+    return f"{first}..{first + budget.amount(per_minute) - 1}"
+
+
+def _specification(nodes: int, per_minute: float, budget: Budget) -> list[str]:
+    seeds = _seeds(budget, per_minute)
+    return ["tests.spec", "--nodes", str(nodes), "--seeds", seeds, "-j", str(budget.jobs)]
+
+
+def _handlers(budget: Budget) -> list[str]:
+    seeds = f"cluster:{_seeds(budget, 0.7)}", f"node:{_seeds(budget, 7)}"
+    return ["tests.handlers", *seeds, "-j", str(budget.jobs)]
 
 
 def _fuzzing(budget: Budget) -> list[str]:
@@ -125,10 +130,9 @@ MACHINES: Final = (
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
-    Machine("specification", partial(_programs, "tests.spec", 1, 13)),
-    Machine("specification on a cluster", partial(_programs, "tests.spec", 3, 0.7)),
-    Machine("handlers", partial(_programs, "tests.handlers", 1, 20)),
-    Machine("handlers on a cluster", partial(_programs, "tests.handlers", 3, 1)),
+    Machine("specification", partial(_specification, 1, 13)),
+    Machine("specification on a cluster", partial(_specification, 3, 0.7)),
+    Machine("handlers", _handlers),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
     Machine("real faults", _faults),

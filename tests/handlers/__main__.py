@@ -1,22 +1,27 @@
-"""Run random programs with real workers: python -m tests.handlers --seeds 1..500 --nodes 3"""
+"""Run random programs in which all features meet: python -m tests.handlers node:1..100"""
 
 from __future__ import annotations
 
 import logging
+import os
+import shutil
 import sys
-import traceback
-from collections import defaultdict
+import tempfile
+import time
+from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from pathlib import Path
 from pprint import pformat
 
 import click
 
-from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.node.runtime import gc_tuning
-from tests.handlers.programs import generate
-from tests.handlers.rules import Judge
-from tests.handlers.world import run
+from tests.handlers import pairs
+from tests.handlers.generator import KINDS, generate
+from tests.handlers.known import known_as
+from tests.handlers.programs import Job
+from tests.handlers.running import shrink, trial
 
 
 def _prepare():
@@ -25,52 +30,117 @@ def _prepare():
     gc_tuning.freeze_heap()
 
 
-def _try(nodes, shows, seed):
-    program = generate(seed, nodes)
-    try:
-        history = run(program)
-    except ExceptionGroup as group:
-        error = next(leaf_exceptions(group))
-        return {"the program fails": "".join(traceback.format_exception(error, limit=-4))}
-    if shows:
+def _try(shows, shrinks, name):
+    """Run the program "KIND:SEED", and return its findings and its pairs."""
+    kind, seed = name.split(":")
+    program = generate(kind, int(seed))
+    program = shrink(program, shrinks) if shrinks else program
+    folder = Path(tempfile.mkdtemp(prefix=f"{kind}-{seed}-"))
+    history, findings = trial(program, folder)
+    if shows or shrinks:
         _show(program, history)
-    return Judge(program, history).violations()
+    if program.is_real and (shows or not all(map(known_as, findings))):
+        (folder / "history.txt").write_text("\n".join(_lines(history)))
+        click.echo(f"{name}: its logs and its history are in {folder}")
+    else:
+        shutil.rmtree(folder)
+    return findings, pairs.pairs_in(program, history)
+
+
+def _brief(value):
+    if isinstance(value, list):
+        return f"[{_brief(value[0])} and {len(value) - 1} more]"
+    return value.token if isinstance(value, Job) else repr(value)
+
+
+def _lines(history):
+    """Return the steps, the consumers and the calls of a history, in the order of their starts."""
+    rows = [
+        (
+            one.begin_s,
+            one.end_s,
+            f"{one.name}({', '.join(map(_brief, one.arguments))}) {one.outcome}",
+        )
+        for one in history.spans
+    ]
+    for number, life in enumerate(history.lives):
+        notes = f"killed={life.was_killed}, stalls={life.stalls}"
+        rows.append(
+            (life.joined_s, life.left_s, f"{life.group.name}/{number}: {life.plan}, {notes}")
+        )
+    for call in history.calls:
+        place = f"{call.life.group.name}/{history.lives.index(call.life)}"
+        failed = ", failed" * call.has_failed
+        rows.append((call.start_s, call.end_s, f"    {call.job.name} on {place}{failed}"))
+    return [f"{begin_s:8.3f} to {end_s:8.3f}: {text}" for begin_s, end_s, text in sorted(rows)]
 
 
 def _show(program, history):
-    click.echo(pformat(program, width=160, compact=True))
-    for number, life in enumerate(history.lives):
-        click.echo(f"worker {number}: {life.joined_s:.3f} to {life.left_s:.3f}, {life.stalls}")
-    click.echo(f"restarts: {history.restarts}\ncancels: {history.cancels}")
-    for call in history.calls:
-        name = call.job.name if call.job else "urgent"
-        worker = history.lives.index(call.life)
-        failed = ", failed" if call.has_failed else ""
-        click.echo(f"{call.start_s:.3f} to {call.end_s:.3f}: {name} on {worker}{failed}")
+    click.echo(pformat(vars(program) | {"steps": len(program.steps)}, width=160, compact=True))
+    click.echo("\n".join(_lines(history)))
 
 
-@click.command()
-@click.option("--seeds", default="1..100", show_default=True, help="Ranges or seeds, with commas.")
-@click.option("--nodes", type=click.Choice(["1", "3"]), default="1", show_default=True)
+def _names(_context, _parameter, words):
+    names = []
+    for word in words:
+        kind, _, seeds = word.partition(":")
+        spans = [part.split("..") for part in seeds.split(",")]
+        if kind not in KINDS or not all(end.isdigit() for span in spans for end in span):
+            raise click.BadParameter(f"{word}: write KIND:1..9,17 with one of {', '.join(KINDS)}")
+        names += [f"{kind}:{n}" for span in spans for n in range(int(span[0]), int(span[-1]) + 1)]
+    return names
+
+
+@click.command(context_settings={"help_option_names": ["-h", "--help"]})
+@click.argument("names", metavar="KIND:SEEDS...", nargs=-1, required=True, callback=_names)
 @click.option("-j", "jobs", type=click.IntRange(1), default=1, help="Parallel processes.")
-@click.option("--show", "shows", is_flag=True, help="Print each program and its calls.")
-def main(seeds, nodes, jobs, shows):
-    """Run one program for each seed, and print the rules that its calls break."""
-    spans = [part.split("..") for part in seeds.split(",")]
-    seeds = [seed for span in spans for seed in range(int(span[0]), int(span[-1]) + 1)]
-    failed = defaultdict(list)
+@click.option(
+    "--pairs",
+    "needs_pairs",
+    is_flag=True,
+    help="Print the table of pairs, and fail if it has a gap.",
+)
+@click.option("--strict", is_flag=True, help="Also print known faults, and fail for them.")
+@click.option("--show", "shows", is_flag=True, help="Print each program and its history.")
+@click.option("--shrink", "shrinks", metavar="RULE", help="Drop steps for as long as RULE breaks.")
+def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
+    """Run one program for each seed, and print the rules that it breaks.
+
+    KIND is `node` or `cluster` for virtual time, `real` for real processes, or `twin` for Celery
+    beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
+    """
+    # Many container images set this. Each process of a program would then compile the sources.
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    began_s = time.monotonic()
+    broken = defaultdict(list)
+    known = defaultdict(list)
+    seen = Counter()
     _prepare()
     with ProcessPoolExecutor(jobs, initializer=_prepare) as pool:
-        results = (pool.map if jobs > 1 else map)(partial(_try, int(nodes), shows), seeds)
-        for seed, violations in zip(seeds, results, strict=True):
-            for rule, violation in violations.items():
-                failed[rule].append(seed)
-                click.echo(f"seed {seed}: {rule}: {violation}")
-    for rule, own in failed.items():
-        click.echo(f"{rule}: seeds {','.join(map(str, own))}")
-    agreed = len(seeds) - len({seed for own in failed.values() for seed in own})
-    click.echo(f"{agreed} of {len(seeds)} programs on {nodes} node(s) keep the rules")
-    sys.exit(bool(failed))
+        results = (pool.map if jobs > 1 else map)(partial(_try, shows, shrinks), names)
+        for name, (findings, own_pairs) in zip(names, results, strict=True):
+            seen.update(own_pairs)
+            for finding in findings:
+                fault = known_as(finding)
+                seeds = known[fault.what] if fault else broken[finding.rule]
+                if name not in seeds:
+                    seeds.append(name)
+                    if strict or not fault:
+                        tags = ", ".join(sorted(filter(None, finding.tags)))
+                        click.echo(f"{name}: {finding.rule}: {finding.text} [{tags}]")
+    gaps = pairs.missing(seen) if needs_pairs else []
+    if needs_pairs:
+        click.echo(pairs.table(seen))
+        click.echo(f"{len(gaps)} pairs never overlapped: {gaps}" if gaps else "the table is full")
+    for label, faults in (("known", known), ("BROKEN", broken)):
+        for what, seeds in faults.items():
+            click.echo(f"{label}: {what}: {len(seeds)} programs, such as {' '.join(seeds[:5])}")
+    failed = {name for seeds in broken.values() for name in seeds}
+    seconds = time.monotonic() - began_s
+    click.echo(
+        f"{len(names) - len(failed)} of {len(names)} programs show no new fault ({seconds:.0f} s)"
+    )
+    sys.exit(bool(failed or gaps or (strict and known)))
 
 
 if __name__ == "__main__":

@@ -1,52 +1,126 @@
-"""What the users of a program's workers could observe, in virtual seconds."""
+"""What the users of a program could observe, in seconds since its start."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
-from tests.handlers.programs import Job, WorkerPlan
+from tests.handlers.programs import Consumer, Group, Job
+
+
+class Finding(NamedTuple):
+    """A broken rule."""
+
+    rule: str
+    text: str
+    #: The circumstances by which `known.py` tells one fault from another.
+    tags: frozenset[str] = frozenset()
 
 
 @dataclass(eq=False)
 class Life:
-    """One process of a worker."""
+    """One process of a consumer."""
 
-    plan: WorkerPlan
+    group: Group
+    plan: Consumer
     joined_s: float = inf
     #: When it was told to stop, or was killed.
     left_s: float = inf
     was_killed: bool = False
     #: The periods in which it did not run.
     stalls: list[tuple[float, float]] = field(default_factory=list)
+    #: When an operator evicted it.
+    evicted_s: list[float] = field(default_factory=list)
     #: When it sent something to a node.
     sent_s: list[float] = field(default_factory=list)
-    #: The exception that ended it.
-    error: BaseException | None = None
 
 
 @dataclass(eq=False)
 class Call:
-    """One call of a handler. `job` is None for the urgent handler."""
+    """One call of a handler."""
 
-    job: Job | None
+    job: Job
     life: Life
     start_s: float
     end_s: float = inf
     has_failed: bool = False
+    has_committed: bool = False
+
+
+@dataclass(eq=False)
+class Span:
+    """One step, while it ran."""
+
+    name: str
+    arguments: tuple
+    begin_s: float
+    end_s: float = inf
+    phases: list[str] = field(default_factory=list)
+    #: What came of it. "skipped" means that it had nothing to act on.
+    outcome: str = ""
+
+
+@dataclass(eq=False)
+class Publish:
+    """The first publish of a job."""
+
+    via: str
+    called_s: float
+    #: The first job of its batch, and its own place in that.
+    batch: Job
+    index: int
+    message_id: str
+    due_s: float
+    expires_s: float = inf
+    acked_s: float = inf
+
+
+@dataclass(eq=False)
+class Change:
+    """A call that changes the events of a job or of a key."""
+
+    #: "cancel", "erase", "reschedule", "undo" (a cancel that is then undone) or "revoke".
+    kind: str
+    target: Job | str
+    called_s: float
+    returned_s: float = inf
+    #: Empty if the call failed.
+    outcome: str = ""
+
+
+class Reading(NamedTuple):
+    """The answer to a question that was open from `begin_s` to `end_s`."""
+
+    what: str
+    begin_s: float
+    end_s: float
+    value: object
 
 
 @dataclass
 class History:
     lives: list[Life] = field(default_factory=list)
     calls: list[Call] = field(default_factory=list)
-    #: When each job's publish returned, in the order of publishing.
-    stored_s: dict[Job, float] = field(default_factory=dict)
-    #: Each cancel's job, when it was called and when it returned, and its outcome.
-    cancels: list[tuple[Job, float, float, str]] = field(default_factory=list)
-    #: The periods in which a node was restarting.
-    restarts: list[tuple[float, float]] = field(default_factory=list)
-    #: Each `key_rate`, with the period in which it may have been in force.
-    key_rates: list[list[float]] = field(default_factory=list)
-    #: The events that the group had not finished at the end.
-    lag: int = 0
+    spans: list[Span] = field(default_factory=list)
+    publishes: dict[Job, Publish] = field(default_factory=dict)
+    changes: list[Change] = field(default_factory=list)
+    readings: list[Reading] = field(default_factory=list)
+    #: By group and control: each value, with the period in which it may have been in force.
+    #: A pause is the control "pause" with the value 0. Infinity stands for no limit.
+    limits: dict[tuple[str, str], list[list[float]]] = field(default_factory=dict)
+    #: Each machine's number, with a period in which it was stopped or disturbed.
+    outages: list[list[float]] = field(default_factory=list)
+    #: Each restore: when its backup began, and when the restore began and ended.
+    restores: list[list[float]] = field(default_factory=list)
+    #: What went wrong in a way that needs no judging, such as a process that ended by itself.
+    findings: list[Finding] = field(default_factory=list)
+    end_s: float = inf
+
+    def periods_of(self, *names):
+        """Return when the steps of these names ran."""
+        own = (one for one in self.spans if one.name in names and one.outcome != "skipped")
+        return [(one.begin_s, one.end_s) for one in own]
+
+    def read(self, what):
+        return [one for one in self.readings if one.what == what]

@@ -1,166 +1,138 @@
-"""Generates programs: a group, its workers, and what happens to them."""
+"""What a program is: one topic, its groups and consumers, its machines, and what happens to them."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
-from random import Random
+from math import inf
 
-TENANTS = ("a", "b", "c")
+#: By kind of queue: its topic, and the topic of its second priority.
+TOPICS = {
+    "plain": ("t", "urgent"),
+    "celery": ("celery", "celery__p3"),
+    "django": ("django.default", "django.default.high"),
+}
+#: A timer is due after this time, when every program has ended.
+TIMER_S = 3000
+#: The consumers that run in `Worker`, in the generator's own process.
+WORKERS = ("async", "def")
+#: The consumers that use HTTP, and so have no connection that could tell of their death.
+OVER_HTTP = ("pull", "typescript", "webhook")
+_TOKEN = re.compile(rb"job<([^;]+);")
 
 
 @dataclass(frozen=True)
 class Job:
-    """What the handler of an event does on its first call. Later calls only take the time."""
+    """An event, and what its handler does."""
 
     name: str
     key: str
     seconds: float
-    #: "fail" raises an Exception, "panic" a BaseException, and "block" stops the whole process
-    #: for `seconds`, as a call that holds the GIL does.
+    #: On a group's first call, "fail" raises an Exception, "panic" a BaseException, and "reject"
+    #: makes a dead letter. "block" stops the whole process for `seconds`, as a call that holds the
+    #: GIL does. On every call, "crash" kills the process, and "transact" acks in a transaction.
     then: str = ""
+    after_s: float = 0
+    expires_s: float | None = None
+    #: Whether it has the queue's second priority. For Celery that is the less urgent one.
+    is_side: bool = False
+
+    @property
+    def token(self):
+        """The text by which a handler, or a search of a disk, recognizes the job."""
+        return f"job<{self.name};{self.seconds};{self.then}>"
+
+
+def name_in(payload):
+    """Return the name of the job whose token is in a payload, or None."""
+    found = _TOKEN.search(payload)
+    return found and found[1].decode()
 
 
 @dataclass(frozen=True)
-class WorkerPlan:
-    threaded: bool
-    #: The arguments of `Worker.handler`. Those that are left out have their defaults.
-    options: dict
-    #: Whether it shares its calls with a more urgent handler, as Django's worker does.
-    has_urgent_handler: bool
-    latency_s: float
+class Consumer:
+    """A process that handles a group's events."""
+
+    kind: str
+    #: Its settings. Those that are left out have their defaults.
+    options: dict = field(default_factory=dict)
+    #: The commit whose client it uses, if that is not the present one.
+    release: str = ""
 
     @property
     def concurrency(self):
-        return self.options.get("concurrency", 1)
+        return self.options.get("concurrency", 16 if self.kind == "webhook" else 1)
+
+    @property
+    def timeout_s(self):
+        return self.options.get("timeout", {"webhook": 30, "pull": inf}.get(self.kind, 300))
+
+
+@dataclass(frozen=True)
+class Group:
+    name: str
+    mode: str
+    consumers: tuple[Consumer, ...]
+    #: The arguments of `update_group`.
+    limits: dict = field(default_factory=dict)
+
+    @property
+    def kinds(self):
+        return {one.kind for one in self.consumers}
 
 
 @dataclass
 class Program:
-    seed: int
-    nodes: int
-    mode: str
-    partitions: int
-    ack_timeout_s: int
-    #: The arguments of `update_group`.
-    limits: dict
-    workers: list[WorkerPlan]
-    #: The time that a producer's request takes to reach its node.
-    latency_s: float
-    #: Each is a method of `World` with its arguments.
+    groups: list[Group]
+    #: Each is a name in `steps.STEPS` with its arguments. A step runs beside the following ones.
     steps: list[tuple] = field(default_factory=list)
+    seed: int = 0
+    is_real: bool = False
+    #: Whether it also runs on Redis.
+    has_twin: bool = False
+    queue: str = "plain"
+    #: The number of workers on each machine. One machine is a standalone node.
+    machines: tuple[int, ...] = (1,)
+    #: Whether the cluster comes from an earlier version, and has not finalized the upgrade.
+    is_upgrading: bool = False
+    partitions: int = 1
+    #: The topic's settings, if they are not the defaults.
+    settings: dict = field(default_factory=dict)
+    #: Whether the first group also serves the queue's second priority.
+    has_priorities: bool = False
+    #: The round trip between a consumer and a node, and that of the other clients.
+    latency_s: float = 0
+    producer_latency_s: float = 0
+    #: The longest time that a call of a simulated disk takes.
+    disk_s: float = 0
 
+    @property
+    def topic(self):
+        return TOPICS[self.queue][0]
 
-def generate(seed, nodes=1):
-    """Return a seed's program. It uses a random subset of the kinds of step."""
-    rng = Random(seed)
-    mode = rng.choice(("shared", "keyed", "fair", "fair", "fair"))
-    program = Program(
-        seed,
-        nodes,
-        mode,
-        partitions=rng.choice((1, 1, 3)),
-        ack_timeout_s=rng.choice((2, 5)),
-        limits=_limits(rng, mode),
-        workers=[_worker(rng, mode) for _ in range(rng.randint(1, 3))],
-        latency_s=rng.choice((0, 0.002, 0.3)),
-    )
-    steps = _Steps(rng, program)
-    extras = [steps.cancel, steps.freeze, steps.block, steps.kill, steps.deploy, steps.restart]
-    extras += [steps.urgent, steps.change_rate, steps.timeout]
-    kinds = [steps.flood, steps.burst, steps.newcomer, *rng.sample(extras, rng.randint(0, 3))]
-    for _ in range(rng.randint(4, 9)):
-        rng.choice(kinds)()
-        steps.add("wait", rng.choice((0, 0.3, 1.1, 2.7)))
-    return program
+    @property
+    def side_topic(self):
+        return TOPICS[self.queue][1]
 
+    @property
+    def is_cluster(self):
+        return len(self.machines) > 1
 
-def _limits(rng, mode):
-    limits = {}
-    if mode == "fair" and rng.random() < 0.4:
-        limits["key_rate"] = rng.choice((0.5, 2, 25))
-    if mode == "fair" and rng.random() < 0.3:
-        limits["key_concurrency"] = rng.choice((1, 2))
-    if not limits and rng.random() < 0.15:
-        limits["rate"] = rng.choice((4, 20))
-    return limits
+    @property
+    def ack_timeout_s(self):
+        return self.settings.get("ack_timeout_ms", 30_000) / 1000
 
+    @property
+    def places(self):
+        """Each consumer with its group. Steps refer to a consumer by its index in this list."""
+        return [(group, one) for group in self.groups for one in group.consumers]
 
-def _worker(rng, mode):
-    options = {}
-    if rng.random() < 0.5:
-        options["concurrency"] = rng.choice((1, 2, 4))
-        options["mode"] = rng.choice((None, mode))
-        options["credits"] = rng.choice((None, 12, 100))
-        options["timeout"] = rng.choice((8, 300))
-        options["strict_concurrency"] = rng.random() < 0.5
-    return WorkerPlan(rng.random() < 0.5, options, rng.random() < 0.25, rng.choice((0, 0.002)))
+    def topic_of(self, job):
+        return self.side_topic if job.is_side else self.topic
 
+    def topics_of(self, group):
+        has_side = self.has_priorities and group is self.groups[0]
+        return [self.topic, self.side_topic][: 1 + has_side]
 
-class _Steps:
-    def __init__(self, rng, program):
-        self.rng = rng
-        self.program = program
-        self.jobs = []
-
-    def add(self, *step):
-        self.program.steps.append(step)
-
-    def job(self, key, seconds, then=""):
-        self.jobs.append(Job(f"{key}.{len(self.jobs)}", key, seconds, then))
-        return self.jobs[-1]
-
-    def worker(self):
-        return self.rng.randrange(len(self.program.workers))
-
-    def flood(self):
-        key = self.rng.choice(TENANTS)
-        seconds = self.rng.choice((0, 0.03, 0.2))
-        count = 8 if self.program.limits.get("key_rate", 25) < 25 else 50
-        self.add("publish", [self.job(key, seconds) for _ in range(count)])
-
-    def burst(self):
-        jobs = []
-        for _ in range(self.rng.randint(1, 8)):
-            seconds = self.rng.choice((0, 0.03, 0.2, 0.2, 4))
-            then = self.rng.choice(["fail", "panic", *[""] * 14])
-            jobs.append(self.job(self.rng.choice(TENANTS), seconds, then))
-        self.add("publish", jobs)
-
-    def newcomer(self):
-        self.add("publish", [self.job(f"new{len(self.jobs)}", 0.03)])
-
-    def cancel(self):
-        if self.jobs:
-            self.add("cancel", self.rng.choice(self.jobs[-10:]))
-
-    def freeze(self):
-        seconds = self.rng.choice((1, 15, 50))
-        self.add("freeze", self.worker(), seconds)
-        self.rng.choice((self.burst, self.flood))()
-        self.add("wait", seconds + 1)
-
-    def block(self):
-        if all(one.options.get("timeout", 300) == 300 for one in self.program.workers):
-            self.add("publish", [self.job(self.rng.choice(TENANTS), 15, "block")])
-            self.burst()
-
-    def timeout(self):
-        """Publish a job that outlasts the timeout of some workers."""
-        self.add("publish", [self.job(self.rng.choice(TENANTS), 11, "overrun")])
-        self.burst()
-
-    def kill(self):
-        self.add("kill", self.worker())
-
-    def deploy(self):
-        self.add("deploy", self.worker())
-
-    def restart(self):
-        self.add("restart", self.rng.randrange(self.program.nodes))
-
-    def urgent(self):
-        self.add("publish_urgent", self.rng.randint(1, 3), 7)
-
-    def change_rate(self):
-        if "key_rate" in self.program.limits:
-            self.add("set_key_rate", self.program.limits["key_rate"] * self.rng.choice((0.5, 2)))
+    def is_urgent(self, job):
+        return self.has_priorities and job.is_side != (self.queue == "celery")

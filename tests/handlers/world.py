@@ -1,201 +1,245 @@
-"""Runs a program on real nodes and workers in virtual time, and records its history."""
+"""Runs a program on a stage, and records its history."""
 
 from __future__ import annotations
 
-import threading
-from contextlib import asynccontextmanager
+import traceback
+from collections import defaultdict
+from contextlib import AsyncExitStack, asynccontextmanager
 from contextvars import Context
 from math import inf
-from unittest.mock import patch
 
 import trio
-from trio.testing import MockClock
 
-from chronosdb.client import Event, Overloaded, connect
-from chronosdb.client.runtime.seams import Seams
-from chronosdb.client.sync.bridge import Bridge
-from chronosdb.testing.network import AnyioStream
-from tests.handlers.history import History
-from tests.handlers.processes import DelayedStream, WorkerProcess
-from tests.support.in_cluster import cluster
-from tests.support.in_process import broker
+from chronosdb.client import ChronosError, NotFound
+from chronosdb.client.runtime.errors import leaf_exceptions
+from tests.handlers.backups import Backups
+from tests.handlers.connections import Connections
+from tests.handlers.consumers import IN_PROCESS, RECEIPTS
+from tests.handlers.ending import end
+from tests.handlers.history import Finding, History, Reading, Span
+from tests.handlers.producers import Producers
+from tests.handlers.programs import Job, name_in
+from tests.handlers.steps import STEPS
+from tests.handlers.steps.alerts import watch_alerts
 
-_DRAIN_S = 400
+#: A call is repeated for this long. No combination of faults lasts longer.
+PATIENCE_S = 240
+#: The job of an event that no step has published as one, such as a schedule's occurrence.
+_OTHER = Job("", "", 0)
 
 
 class World:
-    """Has a method for each kind of step."""
+    """What the steps of one program share."""
 
-    def __init__(self, program, nursery, machines, open_stream):
+    def __init__(self, program, stage, nursery):
         self.program = program
+        self.stage = stage
         self.history = History()
+        #: The operator's client. Redis has none.
+        self.db = None
+        self.producers = Producers(self)
+        self.backups = Backups(self)
         self.jobs = {}
-        self.addresses = ",".join(f"n{number + 1}:9000" for number in range(program.nodes))
-        #: Set by a handler's thread when it has reported its result to the event loop.
-        self.thread_left = threading.Event()
+        #: Each group's name with each job that it has started.
+        self.started = set()
+        #: The present process at each of `Program.places`.
+        self.consumers = {}
+        #: Steps that change the same thing take turns, by a lock of any name.
+        self.locks = defaultdict(trio.Lock)
         self._nursery = nursery
-        self._machines = machines
-        self._open_stream = open_stream
         self._processes = []
-        self._workers = {}
+        self._progress = trio.Event()
+        stage.report = self.report
 
-    def start_soon(self, function):
-        """Start a task outside of the caller's process, so that it does not freeze with that."""
-        Context().run(self._nursery.start_soon, function)
-
-    def seams(self, **more):
-        first = self._machines[0]
-        return Seams(lambda: first.now_ms, first.random.randbytes, first.random.random, **more)
-
-    async def dial(self, host, port, latency_s=None):
-        latency_s = self.program.latency_s if latency_s is None else latency_s
-        stream = DelayedStream(await self._open_stream(host, port), latency_s)
-        self.start_soon(stream.carry)
-        return stream
-
-    def call_at(self, time_s, function):
-        async def call():
-            await trio.sleep_until(time_s)
-            function()
-
-        self.start_soon(call)
+    # ---- the run -----------------------------------------------------------------------------
 
     async def run(self):
-        options = {"stream_factory": self.dial, "seams": self.seams(), "timeout": 60}
-        async with connect(self.addresses, **options) as self.db:
-            try:
-                await self._begin()
-                for name, *arguments in self.program.steps:
-                    await getattr(self, name)(*arguments)
-                await self._drain()
-            finally:
-                self._finish()
-                for machine in self._machines:
-                    if machine.died:
-                        await machine.stop()  # Raises its error.
+        async with AsyncExitStack() as stack:
+            stack.callback(self._discard_consumers)
+            await self.stage.found()
+            if self.stage.addresses:
+                connections = Connections(self, self.program.producer_latency_s)
+                self.db = await self.connect(stack, connections)
+                self.producers.native = await self.connect(stack, connections)
+            await self._begin()
+            async with trio.open_nursery() as watching:
+                if self.db:
+                    watching.start_soon(watch_alerts, self)
+                await self._play()
+                watching.cancel_scope.cancel()
+            await end(self)
+            self.history.end_s = trio.current_time()
 
     async def _begin(self):
+        """Create the topic and its groups. Celery and Django do that for their own queue."""
         program = self.program
-        settings = {"ack_timeout_ms": 1000 * program.ack_timeout_s, "backoff_ms": 200}
-        await self.db.create_topic("t", program.partitions, max_attempts=20, **settings)
-        await self.db.create_topic("urgent")
-        await self.db.create_group("t", "g", mode=program.mode)
-        if program.limits:
-            await self.db.update_group("t", "g", **program.limits)
-        if "key_rate" in program.limits:
-            self.history.key_rates.append([program.limits["key_rate"], 0, inf])
-        for number in range(len(program.workers)):
-            await self._start_worker(number)
+        places = range(len(program.places))
+        own = places[: len(program.groups[0].consumers)] if program.queue != "plain" else ()
+        await self._start_consumers(own)
+        if self.db:
+            await self._create_groups()
+        await self._start_consumers(places[len(own) :])
+        await self.stage.start_producers()
         await trio.sleep(2)
 
-    async def _drain(self):
-        with trio.move_on_after(_DRAIN_S):
-            while not any(life.error for life in self.history.lives):
-                self.history.lag = (await self.db.group("t", "g")).lag
-                if not self.history.lag:
-                    break
-                await trio.sleep(2)
-        await self._await_thaw()
-        await trio.sleep(1)
+    async def _create_groups(self):
+        program = self.program
+        await self.insist(self.db.create_topic, RECEIPTS)
+        for group in program.groups:
+            if group.kinds <= {"celery", "django"}:
+                await self.insist(self.db.group, program.topic, group.name, despite=NotFound)
+            elif group.kinds != {"fetch"}:
+                await self._create_group(group)
+            for name, value in group.limits.items():
+                await self.set_limit(group.name, name, value)
 
-    def _finish(self):
-        for process in self._processes:
-            process.life.left_s = min(process.life.left_s, trio.current_time())
-            process.discard()
+    async def _create_group(self, group):
+        program = self.program
+        topic, *side = program.topics_of(group)
+        if group is program.groups[0]:
+            await self.insist(self.db.create_topic, topic, program.partitions, **program.settings)
+        for urgent in side:
+            await self.insist(self.db.create_topic, urgent)
+            await self.insist(self.db.create_group, urgent, group.name)
+        if group.kinds == {"webhook"}:
+            url = self.stage.endpoint
+            await self.insist(self.db.webhooks.create, topic, group.name, url, mode=group.mode)
+        else:
+            await self.insist(self.db.create_group, topic, group.name, mode=group.mode)
 
-    async def _start_worker(self, number):
-        process = self._workers[number] = WorkerProcess(self, self.program.workers[number])
+    async def _play(self):
+        async with trio.open_nursery() as running:
+            for name, *arguments in self.program.steps:
+                if name == "wait":
+                    await trio.sleep(*arguments)
+                elif name == "reach":
+                    await self._reach(*arguments)
+                else:
+                    self.history.spans.append(Span(name, tuple(arguments), trio.current_time()))
+                    running.start_soon(self._perform, self.history.spans[-1])
+
+    async def _perform(self, span):
+        try:
+            await STEPS[span.name](self, span, *span.arguments)
+        except Exception as error:  # noqa: BLE001 - the judge reports it
+            self.report("steps_succeed", error, span.name)
+        span.end_s = trio.current_time()
+        self.enter(span, "end")
+
+    async def _reach(self, name, phase):
+        """Wait until the latest step of a name has entered a phase, or has ended."""
+        spans = [one for one in self.history.spans if one.name == name]
+        with trio.move_on_after(12):
+            while spans and not {phase, "end"} & set(spans[-1].phases):
+                await self._progress.wait()
+
+    # ---- consumers ---------------------------------------------------------------------------
+
+    async def _start_consumers(self, places):
+        for process in [self._start_consumer(place) for place in places]:
+            with trio.move_on_after(60):
+                await process.joined.wait()
+
+    def _start_consumer(self, place):
+        group, plan = self.program.places[place]
+        is_own = plan.kind in IN_PROCESS and not plan.release
+        process = (IN_PROCESS[plan.kind] if is_own else self.stage.child)(self, group, plan)
+        self.consumers[place] = process
         self._processes.append(process)
         self.history.lives.append(process.life)
         self.start_soon(process.run)
-        with trio.move_on_after(60):
-            await process.joined.wait()
+        return process
 
-    async def _await_thaw(self):
-        while (end_s := self._last_stall_s()) > trio.current_time():  # noqa: ASYNC110
-            await trio.sleep_until(end_s + 1)
+    async def replace(self, process):
+        """Start a consumer in the place of one that has left, unless that is done already."""
+        await self._start_consumers([n for n, one in self.consumers.items() if one is process])
 
-    def _last_stall_s(self):
-        return max((end for life in self.history.lives for _, end in life.stalls), default=0)
+    def _discard_consumers(self):
+        for process in self._processes:
+            process.discard()
 
-    async def wait(self, seconds):
-        await trio.sleep(seconds)
+    def job_in(self, payload):
+        name = name_in(payload)
+        if name is not None and name not in self.jobs:
+            self.report("no_phantom", f"nobody has published {payload!r}")
+        return self.jobs.get(name, _OTHER)
 
-    async def publish(self, jobs):
-        self.jobs.update((job.name, job) for job in jobs)
-        events = [Event(payload=j.name.encode(), message_id=j.name, key=j.key) for j in jobs]
-        await self.db.publish_many("t", events)
-        self.history.stored_s.update(dict.fromkeys(jobs, trio.current_time()))
+    # ---- for steps ---------------------------------------------------------------------------
 
-    async def publish_urgent(self, count, seconds):
-        await self.db.publish_many("urgent", [Event(payload=b"%d" % seconds)] * count)
+    def start_soon(self, function, *arguments):
+        """Start a task outside of the caller's process, so that it does not freeze with that."""
+        Context().run(self._nursery.start_soon, function, *arguments)
 
-    async def cancel(self, job):
-        called_s = trio.current_time()
-        try:
-            outcome = (await self.db.cancel("t", job.name, key=job.key, queued=True)).outcome
-        except Overloaded:
-            outcome = "refused"
-        self.history.cancels.append((job, called_s, trio.current_time(), outcome))
+    def enter(self, span, phase):
+        """Announce a step's phase, for which a later step may be waiting."""
+        if phase not in span.phases:
+            span.phases.append(phase)
+            self._progress.set()
+            self._progress = trio.Event()
 
-    async def set_key_rate(self, rate):
-        self.history.key_rates.append([rate, trio.current_time(), inf])
-        await self.db.update_group("t", "g", key_rate=rate)
-        self.history.key_rates[-2][2] = trio.current_time()
+    def has_played(self, but):
+        """Tell whether all steps but one have started and ended."""
+        steps = [one for one in self.program.steps if one[0] not in {"wait", "reach"}]
+        ended = [one for one in self.history.spans if one is but or one.end_s < inf]
+        return len(ended) == len(steps)
 
-    async def freeze(self, number, seconds):
-        self._workers[number].stall(seconds)
-        await trio.sleep(0.05)  # Later steps must not reach the tasks that still run one more step.
+    def report(self, rule, problem, *tags):
+        if isinstance(problem, BaseException):
+            error = next(leaf_exceptions(problem))
+            problem = "".join(traceback.format_exception(error, limit=-3, chain=False))
+        text = f"at {trio.current_time():.3f}: {problem}"
+        self.history.findings.append(Finding(rule, text, frozenset(tags)))
 
-    async def kill(self, number):
-        self._workers[number].kill()
-        await self._start_worker(number)
+    def note(self, what, begin_s, value):
+        self.history.readings.append(Reading(what, begin_s, trio.current_time(), value))
 
-    async def deploy(self, number):
-        self._workers[number].stop()
-        await self._start_worker(number)
+    async def insist(self, call, *arguments, despite=(), **options):
+        """Repeat a call while its error is retryable, or one of `despite`."""
+        deadline_s = trio.current_time() + PATIENCE_S
+        while True:
+            try:
+                return await call(*arguments, **options)
+            except ChronosError as error:
+                is_passing = error.retryable or isinstance(error, despite)
+                if not is_passing or trio.current_time() > deadline_s:
+                    raise
+            await trio.sleep(0.5)
 
-    async def restart(self, number):
-        """Stop a node in order, and start it again."""
-        await self._await_thaw()
-        began_s = trio.current_time()
-        await self._machines[number].restart()
-        await trio.sleep(1 if self.program.nodes == 1 else 8)
-        self.history.restarts.append((began_s, trio.current_time()))
+    async def connect(self, stack, connections):
+        """Return a client once a node answers. It is closed with `stack`."""
+        return await self.insist(lambda: stack.enter_async_context(connections.connect()))
 
+    async def until(self, condition, seconds):
+        """Wait until the cluster's status meets a condition. Return whether it did in time."""
+        with trio.move_on_after(seconds):
+            while not condition(await self.insist(self.db.cluster.status)):  # noqa: ASYNC110
+                await trio.sleep(0.5)
+            return True
+        return False
 
-@asynccontextmanager
-async def _machines(program, clock):
-    """Yield the nodes, and a function that connects to one."""
-    if program.nodes == 1:
-        async with broker(clock, seed=program.seed) as node:
-            yield [node], node.network.dial
-        return
-    async with cluster(clock, seed=program.seed) as nodes:
+    async def set_limit(self, group, name, value=None):
+        """Set one of a group's controls. Without a value, set it again to the present one."""
+        async with self.locks["set", group, name]:
+            timeline = self.history.limits.setdefault((group, name), [[inf, 0, inf]])
+            value = timeline[-1][0] if value is None else value
+            former = timeline[-1]
+            timeline.append([value, trio.current_time(), inf])
+            place = self.program.topic, group
+            if name == "pause":
+                await self.insist(self.db.resume_group if value else self.db.pause_group, *place)
+            else:
+                limit = {name: None if value == inf else value}
+                await self.insist(self.db.update_group, *place, **limit)
+            former[2] = trio.current_time()
 
-        async def open_stream(host, port):
-            return AnyioStream(await nodes.hosts.at("client").open_stream(host, port))
-
-        yield list(nodes.nodes.values()), open_stream
-
-
-def run(program):
-    """Run a program, and return its history."""
-    clock = MockClock(autojump_threshold=0)
-    schedule = Bridge.soon
-    world = None
-
-    async def main():
-        nonlocal world
-        async with _machines(program, clock) as machines, trio.open_nursery() as nursery:
-            world = World(program, nursery, *machines)
-            await world.run()
-            nursery.cancel_scope.cancel()
-
-    def soon(bridge, callback):
-        schedule(bridge, callback)
-        world.thread_left.set()
-
-    with patch.object(Bridge, "soon", soon):
-        trio.run(main, clock=clock)
-    return world.history
+    @asynccontextmanager
+    async def disturbing(self, span, number):
+        """Yield a machine once no other step disturbs it, and log its outage."""
+        async with self.locks["machine", number]:
+            span.begin_s = trio.current_time()
+            outage = [number, span.begin_s, inf]
+            self.history.outages.append(outage)
+            try:
+                yield self.stage.machines[number]
+            finally:
+                outage[2] = trio.current_time()

@@ -63,7 +63,7 @@ class _Nodes(Cluster):
         errors_ns[0] += round(ahead_s * 1e9)
         errors_ns[1] += round(missed_s * 1e9)
         file = os.open(self._directory / f"{name}.clocks", os.O_WRONLY | os.O_CREAT)
-        os.write(file, struct.pack("qq", *errors_ns))
+        os.write(file, struct.pack("qqq", *errors_ns, 0))
         os.close(file)
 
     async def start(self, *names: str) -> None:

@@ -1,0 +1,116 @@
+"""The end of a program: all faults are over, and everything must come right."""
+
+from __future__ import annotations
+
+from collections import Counter
+from math import inf
+
+import trio
+
+from chronosdb.client import NotFound
+from tests.handlers.consumers import RECEIPTS
+from tests.handlers.ledger import Ledger
+from tests.handlers.programs import TIMER_S, name_in
+from tests.handlers.steps.audit import listed, read_topic
+
+_HEAL_S = 120
+#: If no call runs for this long, none will. It exceeds an ack timeout with the first backoffs.
+_STUCK_S = 50
+#: Redis returns a killed worker's tasks only after an hour, so there is no use in waiting long.
+_STUCK_ON_REDIS_S = 10
+
+
+async def end(world):
+    if world.db and not await world.until(is_well, _HEAL_S):
+        status = await world.db.cluster.status()
+        world.report("cluster_heals", f"{status.moving} moves, and {status.problems}")
+    await _drain(world)
+    if world.db:
+        await read_topic(world, "final ")
+        await _read_outcomes(world)
+        await _check_erasures(world)
+        await _check_copies(world)
+        await world.backups.read_all()
+
+
+def is_well(status):
+    is_whole = all(one.state == "alive" for one in status.nodes)
+    return is_whole and not (status.leaderless or status.behind or status.moving)
+
+
+async def _drain(world):
+    """Wait until every group has finished its events, or nothing happens any more."""
+    history = world.history
+    soon = [one.due_s for one in history.publishes.values() if one.due_s < TIMER_S]
+    thaws = [end_s for life in history.lives for _, end_s in life.stalls]
+    await trio.sleep_until(1 + max([trio.current_time(), *soon, *thaws]))
+    began_s = trio.current_time()
+    stuck_s = _STUCK_S if world.db else _STUCK_ON_REDIS_S
+    moved = ["rescheduled"] * any(one.kind == "reschedule" for one in history.changes)
+    while behind := [one for one in world.program.groups if await _is_behind(world, one)]:
+        last_s = max([began_s, *(one.end_s for one in history.calls)])
+        if trio.current_time() > min(last_s + stuck_s, TIMER_S / 2):
+            for group in behind:
+                world.report("groups_drain", f"{group.name} is still behind", *group.kinds, *moved)
+            break
+        await trio.sleep(1)
+    await trio.sleep(1)
+
+
+async def _is_behind(world, group):
+    own = [one for one in world.history.calls if one.life.group is group]
+    if any(one.end_s == inf for one in own):
+        return True
+    if world.db is None or group.kinds == {"fetch"}:
+        owed = Ledger(world.program, world.history).owed_to(group)
+        return bool(owed - {one.job for one in own})
+    for topic in world.program.topics_of(group):
+        try:
+            info = await world.insist(world.db.group, topic, group.name)
+        except NotFound:  # Celery and Django create a priority's topic when they first need it.
+            continue
+        if info.lag or info.unknown:
+            return True
+    return False
+
+
+async def _read_outcomes(world):
+    """Log the dead letters and the effects of transactions."""
+    begin_s = trio.current_time()
+    letters = await world.insist(listed, world.db.dlq.list, world.program.topic)
+    world.note("dead letters", begin_s, [(one.group, name_in(one.payload)) for one in letters])
+    receipts = await world.insist(listed, world.db.replay, RECEIPTS)
+    world.note("receipts", begin_s, Counter(one.payload.decode() for one in receipts))
+
+
+async def _check_erasures(world):
+    """Check I25. A restore may bring the bytes back."""
+    ledger = Ledger(world.program, world.history)
+    erased = [job for job in world.history.publishes if ledger.is_erased(job, inf)]
+    if not erased or world.history.restores:
+        return
+    with trio.move_on_after(_HEAL_S) as waiting:
+        while not (await world.insist(world.db.erasure_status, world.program.topic)).done:  # noqa: ASYNC110
+            await trio.sleep(1)
+    if waiting.cancelled_caught:
+        world.report("erasures_end", "an erasure is not done")
+        return
+    for machine in world.stage.machines:
+        if left := [job.name for job in erased[:: 1 + len(erased) // 5] if machine.copies(job)]:
+            world.report("erasures_leave_nothing", f"{machine.name} still has {left}")
+
+
+async def _check_copies(world):
+    """Check that a topic takes about as much space after a split as one created that way (I33)."""
+    history = world.history
+    was_split = any(one.name == "split" and one.outcome == "done" for one in history.spans)
+    if not was_split or world.program.is_cluster or world.program.is_real:
+        return  # Waiting is cheap only on one node in virtual time.
+    [machine] = world.stage.machines
+    jobs = list(history.publishes)[:5]
+    for _ in range(6):
+        # A compacted event may be in two segments for a while.
+        if not (kept := [job.name for job in jobs if machine.copies(job, "partitions") > 2]):
+            return
+        await trio.sleep(20)
+    world.report("copies_go_away", f"the logs have more than two copies of {kept}")

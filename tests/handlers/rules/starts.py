@@ -1,0 +1,294 @@
+"""Which calls a group's handlers may start, and must: I3 to I8, I19, I20, I24, I27 and I30."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import combinations, pairwise
+from math import inf
+
+from tests.handlers.periods import overlap, widened
+from tests.handlers.programs import TIMER_S, WORKERS
+
+#: How much of a rate a key or a node can save up.
+_BURST_S = 0.1
+#: How long a change of a control may take to reach every node and buffer.
+_SPREAD_S = 1.0
+#: The nodes notice a wrong clock within this time. Until then, it can fire what it finds due.
+_MEASURE_S = 2.0
+
+
+def every_job_is_done(view):
+    """Each job has a successful call, or has rightly become a dead letter."""
+    dead = {pair for one in view.history.read("dead letters") for pair in one.value}
+    owed = view.around.ledger.owed_to(view.group)
+    # By default, Celery acks a task before it starts it. A kill can then lose one for each slot.
+    early = [one for one in view.lives if one.plan.kind == "celery" and one.was_killed]
+    losses = sum(one.plan.concurrency for one in early if not one.plan.options.get("acks_late"))
+    for job in (one for one in view.history.publishes if one in owed):
+        calls = view.by_job.get(job, ())
+        if any(map(_may_have_succeeded, calls)):
+            continue
+        if (view.group.name, job.name) not in dead and (losses := losses - 1) < 0:
+            moved = ["rescheduled"] * (job.after_s >= TIMER_S)
+            yield f"{job.name} had no successful call", *view.around.about(job), *moved
+
+
+def _may_have_succeeded(call):
+    """A transaction that has timed out may still commit, and so may the ack of a stalled call."""
+    was_stalled = overlap(call.life.stalls, call.start_s, call.end_s)
+    return not call.has_failed or was_stalled or call.job.then == "transact"
+
+
+def attempts_are_fair(view):
+    """Only a job that is rejected, or keeps failing or killing its workers, is a dead letter."""
+    for reading in view.history.read("dead letters"):
+        for job in view.history.publishes:
+            calls = view.by_job.get(job, ())
+            failures = sum(one.has_failed or view.may_have_lost_lease(one) for one in calls)
+            is_deserved = (job.then == "reject" and calls) or failures >= 5
+            if (view.group.name, job.name) in reading.value and not is_deserved:
+                yield f"{job.name} is a dead letter after {failures} failed calls"
+
+
+def never_early(view):
+    wrong = view.history.periods_of("wrong_clock")
+    excused = [(begin_s, begin_s + _MEASURE_S + view.around.slack_s) for begin_s, _ in wrong]
+    for call in view.calls:
+        due_s = view.history.publishes[call.job].due_s
+        # An event that has fired early may start at any time after that.
+        has_fired = overlap(excused, view.history.publishes[call.job].called_s, call.start_s)
+        if call.start_s < due_s - 0.005 and not has_fired:
+            yield f"{call.job.name} started at {call.start_s:.3f}, and was due at {due_s:.3f}"
+
+
+def never_expired(view):
+    if "fetch" in view.group.kinds:
+        return
+    wrong = view.history.periods_of("wrong_clock")
+    for call in view.calls:
+        end_s = view.history.publishes[call.job].expires_s
+        is_excused = overlap([*wrong, *call.life.stalls], end_s, call.start_s)
+        if call.start_s > end_s + 0.2 + view.around.transit_s and not is_excused:
+            yield f"{call.job.name} started at {call.start_s:.3f}, and had expired at {end_s:.3f}"
+
+
+def no_needless_repeat(view):
+    if "fetch" in view.group.kinds:
+        return
+    for job, calls in view.by_job.items():
+        for earlier, later in pairwise(calls):
+            is_rewound = overlap(widened(view.rewinds, _SPREAD_S), earlier.start_s, later.start_s)
+            if not (earlier.has_failed or is_rewound or view.may_have_lost_lease(earlier)):
+                text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
+                steps = view.around.steps_during(earlier.start_s, later.start_s)
+                yield text, *view.about(later), *steps
+
+
+def transactions_commit_once(view):
+    for reading in () if view.rewinds else view.history.read("receipts"):
+        for job, calls in view.by_job.items():
+            count = reading.value[f"{view.group.name} {job.name}"]
+            if not any(one.has_committed for one in calls) <= count <= 1:
+                yield f"the transaction of {job.name} took effect {count} times"
+
+
+def cancels_hold(view):
+    """Once a job is cancelled or erased, a group that has not started it never does."""
+    if "fetch" in view.group.kinds:
+        return  # A Kafka consumer counts as having started whatever has fired.
+    ledger = view.around.ledger
+    doubts = [*view.around.unsettled, *widened(view.stalls, 5), *widened(_kills(view), 5)]
+    for job, calls in view.by_job.items():
+        first_s = calls[0].start_s
+        for change in ledger.certain_changes(job, inf, "cancel", "erase"):
+            said = f"{change.kind} of {job.name} said {change.outcome} at {change.returned_s:.3f}"
+            is_late = change.returned_s + view.around.transit_s < first_s
+            # A reset undoes a withdrawal that was not from all groups.
+            is_late &= change.kind == "erase" or not overlap(view.resets, change.called_s, first_s)
+            if change.outcome == "cancelled" or (
+                is_late and not overlap(doubts, change.called_s, change.returned_s)
+            ):
+                yield f"the {said}, and it started at {first_s:.3f}", *view.about(calls[0])
+
+
+def revocations_hold(view):
+    """Celery's workers start no task whose revocation is stored, also after a restart or a split."""
+    for reading in view.history.read("revoke") if "celery" in view.group.kinds else ():
+        since_s = reading.end_s + view.around.slack_s
+        for job in reading.value:
+            start_s = view.first_start_s(job)
+            if since_s < start_s < inf and not overlap(view.around.restores, 0, start_s):
+                yield f"{job.name} was revoked at {reading.end_s:.3f}, and started at {start_s:.3f}"
+
+
+def _kills(view):
+    return [(life.left_s, life.left_s) for life in view.lives if life.was_killed]
+
+
+def pauses_hold(view):
+    lead_s = _SPREAD_S + view.around.transit_s
+    covers_side = view.group.kinds <= {"celery", "django"}
+    for call in view.calls if covers_side else view.main_calls:
+        span = call.start_s - lead_s, call.start_s
+        # A node that is cut off delivers as before, until it learns of the pause.
+        if view.loosest("pause", *span) == 0 and not overlap(view.around.unsettled, *span):
+            tag = "second priority" if call.job.is_side else "first priority"
+            yield (
+                f"{call.job.name} started at {call.start_s:.3f}, in a pause",
+                tag,
+                *view.about(call),
+            )
+
+
+def _held_until_s(view, call):
+    """Return when a call stops counting for its key and its group."""
+    if view.may_have_lost_lease(call) or overlap(view.rewinds, call.start_s - 1, call.end_s):
+        return call.start_s
+    if view.around.ledger.possible_changes(call.job, call.end_s, "erase"):
+        return call.start_s
+    plan = call.life.plan
+    if plan.kind == "celery" and not plan.options.get("acks_late"):
+        return call.start_s
+    if plan.options.get("strict_concurrency") and "key_concurrency" in view.group.limits:
+        return call.end_s
+    return min(
+        call.end_s, call.start_s + plan.timeout_s, view.history.publishes[call.job].expires_s
+    )
+
+
+def key_order(view):
+    """A key's events start in order: always in a keyed group, and in a fair one with one worker."""
+    is_keyed = view.group.mode == "keyed"
+    is_alone = len(view.lives) == 1 and view.group.kinds <= set(WORKERS)
+    if not (is_keyed or (view.group.mode == "fair" and is_alone)):
+        return
+    excused = widened(view.rewinds, _SPREAD_S)
+    excused += [] if is_keyed else [*view.around.unsettled, *widened(view.stalls, 1)]
+    for calls in view.by_key.values():
+        # A retried dead letter runs after its key's other events.
+        judged = [one for one in calls if one.job.then not in {"reject", "crash"}]
+        judged = [one for one in judged if is_keyed or one is view.by_job[one.job][0]]
+        for earlier, later in pairwise(judged):
+            is_early = is_keyed and later.start_s < _held_until_s(view, earlier)
+            is_wrong = is_early or view.precedes(later.job, earlier.job)
+            if is_wrong and not overlap(excused, earlier.start_s, later.start_s):
+                text = f"{later.job.name} started at {later.start_s:.3f}, after {earlier.job.name}"
+                yield text, *view.about(earlier), *view.about(later)
+
+
+def _limit_for(view, control, call):
+    """Return the limit that a call must keep. It may have been delivered before a new one was set."""
+    since_s = view.history.publishes[call.job].called_s - _SPREAD_S
+    return view.loosest(control, since_s, call.start_s)
+
+
+def _overruns(view, control, calls):
+    running = []
+    for call in calls if view.limited(control) else ():
+        running = [end_s for end_s in running if end_s > call.start_s]
+        if len(running) >= _limit_for(view, control, call):
+            yield len(running) + 1, call
+        running.append(_held_until_s(view, call))
+
+
+def key_concurrency(view):
+    for key, calls in view.by_key.items():
+        for count, call in _overruns(view, "key_concurrency", calls):
+            yield f"{key} had {count} calls at {call.start_s:.3f}", *view.about(call)
+
+
+def group_concurrency(view):
+    for count, call in _overruns(view, "concurrency", view.main_calls):
+        if not overlap(view.around.unsettled, call.start_s, call.start_s):
+            yield f"{count} calls ran at {call.start_s:.3f}", *view.about(call)
+
+
+def key_rate(view):
+    """Other consumers are charged when an event is sent, and not when it starts."""
+    if not view.limited("key_rate"):
+        return
+    transit_s = view.around.transit_s
+    crashes = widened(view.around.outages, 15) + view.around.restores
+    for key, own in view.by_key.items():
+        calls = [one for one in own if _is_charged_at_start(one)]
+        calls = [one for one in calls if _limit_for(view, "key_rate", one) < inf]
+        for (first, early), (last, late) in combinations(enumerate(calls), 2):
+            span = early.start_s, late.start_s
+            # A call can be charged just before a stall, and start just after it.
+            if overlap(early.life.stalls, early.start_s - transit_s, early.start_s):
+                continue
+            in_force = late.start_s if last == first + 1 else early.start_s
+            rate = view.loosest("key_rate", in_force - transit_s, late.start_s)
+            is_fast = last - first > rate * (span[1] - span[0] + _BURST_S + transit_s)
+            # A rate starts afresh after a crash.
+            if is_fast and not overlap(crashes, *span) and view.loosest("key_rate", *span) < inf:
+                text = f"{key} had {last - first + 1} starts from {span[0]:.3f} to {span[1]:.3f}"
+                yield f"{text}, at {rate}/s", *view.around.about(late.job)
+                break
+
+
+def _is_charged_at_start(call):
+    return call.life.plan.kind in {*WORKERS, "celery", "django"} and not call.life.plan.release
+
+
+def group_rate(view):
+    if not view.limited("rate") or "batches" in view.group.kinds:
+        return
+    nodes = sum(view.program.machines)
+    # Each node can add a burst, and each worker one event for every call that it may make.
+    slots = sum(one.concurrency for one in view.group.consumers)
+    slots *= 5 if "celery" in view.group.kinds else 1 + view.program.has_priorities
+    calls = [one for one in view.main_calls if _limit_for(view, "rate", one) < inf]
+    for (first, early), (last, late) in combinations(enumerate(calls), 2):
+        span = early.start_s, late.start_s
+        rate = view.loosest("rate", *span)
+        burst = (1 + nodes) * (1 + rate * _BURST_S) + nodes * slots
+        is_fast = last - first > rate * (span[1] - span[0] + view.around.slack_s) + burst
+        if is_fast and not overlap(view.around.unsettled, *span):
+            text = f"{last - first + 1} starts from {span[0]:.3f} to {span[1]:.3f}, at {rate}/s"
+            yield text, *view.about(late)
+            return
+
+
+def keys_take_turns(view):
+    """A new key's event waits for a few of any other key's, once it is clear that it must wait."""
+    is_current = not any(one.release for one in view.group.consumers)
+    if view.group.mode != "fair" or not is_current or not view.group.kinds <= set(WORKERS):
+        return
+    program = view.program
+    slots = sum(one.concurrency * (1 + program.has_priorities) for one in view.group.consumers)
+    most = 2 + slots * (sum(program.machines) + program.partitions)
+    excused = [*view.around.unsettled, *widened([*view.stalls, *_kills(view), *view.rewinds], 5)]
+    # A split multiplies the partitions, which take turns.
+    excused += [(begin_s, inf) for begin_s, _ in view.around.splits]
+    for job, publish in view.history.publishes.items():
+        start_s = view.first_start_s(job)
+        if (
+            job.key.startswith("new")
+            and start_s < inf
+            and not overlap(excused, publish.acked_s, start_s)
+        ):
+            since_s = publish.acked_s + 0.3 + view.around.slack_s
+            others = [one.job.key for one in view.main_calls if since_s < one.start_s < start_s]
+            for key, count in Counter(others).items():
+                if count > most:
+                    yield f"{job.name} waited from {publish.acked_s:.3f} for {count} jobs of {key}"
+
+
+RULES = (
+    every_job_is_done,
+    attempts_are_fair,
+    never_early,
+    never_expired,
+    no_needless_repeat,
+    transactions_commit_once,
+    cancels_hold,
+    revocations_hold,
+    pauses_hold,
+    key_order,
+    key_concurrency,
+    group_concurrency,
+    key_rate,
+    group_rate,
+    keys_take_turns,
+)

@@ -1,0 +1,113 @@
+"""Runs a program on the stage that it needs, and returns its history."""
+
+from __future__ import annotations
+
+import gc
+from dataclasses import replace
+
+import trio
+
+from tests.handlers.consumers import watching_threads
+from tests.handlers.history import Reading
+from tests.handlers.rules import judge
+from tests.handlers.stages.real import Stopwatch, real_stage
+from tests.handlers.stages.redis import redis_stage
+from tests.handlers.stages.virtual import virtual_stage
+from tests.handlers.twin import compare
+from tests.handlers.world import World
+from tests.simulation.leaping_clock import LeapingClock
+from tests.simulation.trace import EndlessRun
+from tests.support.seeded_trio import schedule_by
+
+
+def trial(program, folder=None):
+    """Run and judge a program. Real processes keep their files in `folder`."""
+    if not program.is_real:
+        history = run_virtual(program)
+        return history, judge(program, history)
+    stages = (real_stage, redis_stage) if program.has_twin else (real_stage,)
+    history, *twins = run_real(program, folder, *stages)
+    differences = [one for twin in twins for one in compare(program, history, twin)]
+    return history, judge(program, history) + differences
+
+
+async def play(program, stage):
+    """Run a program. An error ends it, and becomes a finding."""
+    async with trio.open_nursery() as nursery:
+        world = World(program, stage, nursery)
+        try:
+            await world.run()
+        except Exception as error:  # noqa: BLE001 - the judge reports it
+            world.report("programs_end", error)
+        nursery.cancel_scope.cancel()
+    return world.history
+
+
+def run_virtual(program):
+    clock = LeapingClock()
+
+    async def main():
+        async with virtual_stage(program, clock) as stage:
+            return await play(program, stage)
+
+    # Garbage collection would run finalizers at times that depend on earlier runs.
+    gc.collect()
+    gc.disable()
+    schedule_by(program.seed)
+    try:
+        with watching_threads():
+            return trio.run(main, clock=clock)
+    except* EndlessRun:
+        raise RuntimeError(f"a livelock at {clock.current_time()} s") from None
+    finally:
+        gc.enable()
+
+
+def run_real(program, folder, *stages):
+    """Run a program on each stage at the same time, so that the same load slows them all."""
+    histories = {}
+
+    async def run(stage_in):
+        own = folder / stage_in.__name__
+        own.mkdir()
+        async with stage_in(program, own) as stage:
+            histories[stage_in] = await play(program, stage)
+
+    async def main():
+        async with trio.open_nursery() as watching:
+            watching.start_soon(_watch_load, overloads)
+            async with trio.open_nursery() as nursery:
+                for stage_in in stages:
+                    nursery.start_soon(run, stage_in)
+            watching.cancel_scope.cancel()
+
+    overloads = []
+    with watching_threads():
+        trio.run(main, clock=Stopwatch())
+    for history in histories.values():
+        history.readings += overloads
+    return [histories[stage_in] for stage_in in stages]
+
+
+async def _watch_load(overloads):
+    """Log when this process did not get to run. The nodes may then have stalled too."""
+    while True:
+        begin_s = trio.current_time()
+        await trio.sleep(0.1)
+        if trio.current_time() > begin_s + 1:
+            overloads.append(Reading("overload", begin_s, trio.current_time(), None))
+
+
+def shrink(program, rule):
+    """Drop steps from a program in virtual time, as long as it breaks a rule."""
+
+    def breaks(one):
+        return any(finding.rule == rule for finding in trial(one)[1])
+
+    size = max(1, len(program.steps) // 4)
+    while size:
+        for start in reversed(range(0, len(program.steps), size)):
+            shorter = replace(program, steps=program.steps[:start] + program.steps[start + size :])
+            program = shorter if breaks(shorter) else program
+        size //= 2
+    return program

@@ -1,0 +1,48 @@
+"""A worker or a consumer of batches. It runs with the client of a released version."""
+
+import asyncio
+import signal
+import time
+from contextlib import suppress
+
+import jobs
+
+from chronosdb.client import ChronosError, Reject, Worker, connect, sync
+
+SETTINGS = jobs.SETTINGS
+
+
+def handle(payload: str):
+    if then := jobs.run(payload, can_fail=True):
+        raise (Reject if then == "reject" else RuntimeError)("as asked")
+
+
+async def work():
+    worker = Worker()
+    worker.handler(SETTINGS["topic"], group=SETTINGS["group"], **jobs.OPTIONS)(handle)
+    async with connect(SETTINGS["servers"]) as db:
+        jobs.log("ready", "-")
+        await worker.run(db)
+
+
+def write_batches():
+    options = {"group": SETTINGS["group"], "mode": SETTINGS["mode"], **jobs.OPTIONS}
+    with (
+        sync.connect(SETTINGS["servers"]) as db,
+        db.consume(SETTINGS["topic"], **options) as events,
+    ):
+        signal.signal(signal.SIGTERM, lambda *_: events.close())
+        jobs.log("ready", "-")
+        for batch in events.batches():
+            names = jobs.names_in(event.payload.decode() for event in batch)
+            jobs.log("start", *names)
+            time.sleep(0.3)
+            jobs.log("end", *names)
+            with suppress(ChronosError):  # The client goes on trying.
+                batch.ack()
+
+
+if SETTINGS["kind"] == "batches":
+    write_batches()
+else:
+    asyncio.run(work())

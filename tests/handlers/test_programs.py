@@ -1,0 +1,128 @@
+"""Random and fixed programs show no fault that is not known."""
+
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from tests.handlers.generator import LONG_TASKS, generate
+from tests.handlers.known import known_as
+from tests.handlers.programs import Consumer, Group, Job, Program
+from tests.handlers.rules import TIMED
+from tests.handlers.running import shrink, trial
+from tests.process.test_http_clients import needs
+from tests.process.typescript.toolchain import needs_node
+from tests.support.soak import soak, soak_after
+
+WORKER = Consumer("async")
+needs_redis = needs(shutil.which("redis-server"), "needs redis-server")
+
+
+def new_faults(program):
+    return [one for one in trial(program)[1] if not known_as(one)]
+
+
+@pytest.mark.parametrize("seed", soak_after(6, range(1, 21)))
+def test_a_node_keeps_the_rules(seed):
+    assert new_faults(generate("node", seed)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, soak(2)])
+def test_a_cluster_keeps_the_rules(seed):
+    assert new_faults(generate("cluster", seed)) == []
+
+
+def test_a_seed_always_gives_the_same_history():
+    first, second = (trial(generate("node", 9))[0] for _ in range(2))
+    assert [(one.job, one.start_s) for one in first.calls] == [
+        (one.job, one.start_s) for one in second.calls
+    ]
+
+
+def jobs(key, count, seconds=0.2, then=""):
+    return [Job(f"{key}.{number}", key, seconds, then) for number in range(count)]
+
+
+def publish(batch, via="native"):
+    """Return the steps that publish a batch, and wait until it is stored."""
+    return ("burst", via, batch), ("reach", "burst", "end")
+
+
+def check(mode, steps, workers=(WORKER,), partitions=1, **limits):
+    group = Group("g", mode, tuple(workers), limits)
+    settings = {"ack_timeout_ms": 2000}
+    assert trial(Program([group], steps, partitions=partitions, settings=settings))[1] == []
+
+
+NEWCOMERS = [step for number in range(4) for step in publish(jobs(f"new{number}", 1))]
+
+
+@pytest.mark.parametrize(("partitions", "limits"), [(1, {}), (3, {"key_concurrency": 2})])
+def test_a_new_key_does_not_wait_behind_a_flood(partitions, limits):
+    steps = [*publish(jobs("c", 40)), ("wait", 1), *NEWCOMERS]
+    check("fair", steps, partitions=partitions, **limits)
+
+
+def test_partitions_take_turns_for_several_workers():
+    check("fair", [*publish(jobs("c", 90)), ("wait", 1), *NEWCOMERS], [WORKER] * 2, partitions=3)
+
+
+def test_a_busy_worker_holds_up_no_key_of_a_keyed_group():
+    steps = [*publish(jobs("a", 1, 4)), *publish(jobs("b", 9) + jobs("c", 40, 0.03))]
+    check("keyed", steps, [WORKER, Consumer("async", {"concurrency": 2})])
+
+
+def test_a_worker_that_turns_slow_hands_its_buffer_back():
+    flood = [Job(f"a.{number}", "a", 0.2 * (number >= 100)) for number in range(160)]
+    check("fair", [*publish(flood), ("wait", 1), *publish(jobs("new", 1))])
+
+
+@pytest.mark.parametrize("mode", ["shared", "keyed"])
+def test_a_frozen_worker_loses_what_it_has_not_started(mode):
+    publishes = [step for key in "abcd" for step in publish(jobs(key, 2))]
+    check(mode, [("freeze_consumer", 0, 50), ("wait", 0.05), *publishes], [WORKER] * 2)
+
+
+def test_a_call_that_blocks_its_process_keeps_only_its_own_event():
+    check("shared", [*publish(jobs("a", 1, 15, "block") + jobs("b", 9, 0.03))], [WORKER] * 2)
+
+
+def test_a_program_shrinks_to_the_step_that_breaks_a_rule():
+    cause = "pause", 7, 1  # There is no such group.
+    steps = [*publish(jobs("a", 2)), ("audit",), cause, ("wait", 1), ("update_topic",)]
+    program = Program([Group("g", "shared", (WORKER,))], steps)
+    assert shrink(program, "steps_succeed").steps == [cause]
+
+
+def check_real(program, folder):
+    """A busy test machine can break the rules that limit a wait, so those are left out."""
+    history, findings = trial(replace(program, is_real=True), folder)
+    assert [one for one in findings if one.rule not in TIMED and not known_as(one)] == []
+    assert {one.life.plan for one in history.calls} >= {one for _, one in program.places}
+
+
+@needs_node
+@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize(("queue", "machines"), [("celery", (2, 1, 1)), ("django", (2,))])
+def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machines, tmp_path):
+    groups = [
+        Group(queue, "fair", (Consumer(queue, {"concurrency": 2}),)),
+        Group("typescript", "keyed", (Consumer("typescript"),)),
+        Group("released", "keyed", (Consumer("def", release="0.5.0"),)),
+    ]
+    steady = [Job(f"k{n % 8}.{n}", f"k{n % 8}", 0.03) for n in range(40)]
+    steps = [("trickle", queue, steady, 0.25), ("wait", 2), ("split", 2), ("reach", "split", "end")]
+    steps += [("backup",), ("reach", "backup", "end"), ("kill", 0, "", 1)]
+    check_real(Program(groups, steps, queue=queue, machines=machines), tmp_path)
+
+
+@needs_redis
+@pytest.mark.slow
+@pytest.mark.soak
+def test_celery_loses_and_repeats_no_more_tasks_than_on_redis(tmp_path):
+    group = Group("celery", "shared", (Consumer("celery", {"concurrency": 2, **LONG_TASKS}),))
+    later = [Job(f"b.{n}", "b", 0.03, after_s=3) for n in range(5)]
+    steps = [*publish(jobs("a", 20) + later, "celery"), ("deploy", 0)]
+    check_real(Program([group], steps, queue="celery", has_twin=True), tmp_path)

@@ -1,0 +1,184 @@
+"""Each rule rejects a bad history, and the tables of the generator are complete."""
+
+from collections import Counter
+from dataclasses import replace
+from math import inf
+from pkgutil import iter_modules
+
+import pytest
+
+from chronosdb import contrib
+from chronosdb.client import Client, Webhooks
+from chronosdb.client.administration.cluster import ClusterAdmin
+from chronosdb.client.administration.dead_letters import DeadLetters
+from chronosdb.client.administration.schedules import Schedules
+from chronosdb.common.arguments import MODES
+from chronosdb.node.frontends.http.routes import ENDPOINTS
+from tests.handlers import coverage, pairs, twin
+from tests.handlers.generator import KINDS, generate
+from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span
+from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
+from tests.handlers.rules import judge, starts, topic, waiting
+from tests.handlers.steps import STEPS
+from tests.handlers.steps.alerts import PROMTOOL
+from tests.process.test_http_clients import needs
+
+A = Job("a.0", "a", 0.2)
+B = Job("a.1", "a", 0.2)
+TIMER = Job("t.0", "t", 0.2, after_s=TIMER_S)
+FLOOD = [(Job(f"f.{number}", "f", 0.2), number * 0.2) for number in range(40)]
+
+
+def case(starts, mode="shared", kind="async", *, workers=1, unstarted=(), limits=(), **fields):
+    """Return a program and its history. Each start is a job, a time, and optionally a worker."""
+    group = Group("g", mode, (Consumer(kind),) * workers)
+    lives = [Life(group, plan, joined_s=0) for plan in group.consumers]
+    calls = [Call(job, lives[sum(on)], at_s, at_s + job.seconds) for job, at_s, *on in starts]
+    jobs = sorted({job for job, *_ in starts} | set(unstarted), key=lambda job: job.name)
+    jobs.sort(key=lambda job: int(job.name.partition(".")[2]))
+    publishes = {
+        job: Publish("native", 0, A, index, job.name, job.after_s, job.expires_s or inf, acked_s=0)
+        for index, job in enumerate(jobs)
+    }
+    timelines = {("g", name): [[value, -9, inf]] for name, value in dict(limits).items()}
+    history = History(lives, calls, publishes=publishes, limits=timelines, end_s=99, **fields)
+    return Program([group], settings={"ack_timeout_ms": 2000}), history
+
+
+def broken(program, history):
+    return {one.rule for one in judge(program, history)}
+
+
+def reading(what, value):
+    return {"readings": [Reading(what, 50, 51, value)]}
+
+
+def split(begin_s, end_s, outcome="done"):
+    return {"spans": [Span("split", (2,), begin_s, end_s, outcome=outcome)]}
+
+
+_SMALL = [(Job(f"k{n}.{n}", f"k{n}", 0.3), n // 8 * 0.3) for n in range(200)]
+_OVERTAKING = [(job, at_s, 1) for job, at_s in FLOOD[1:]]
+_LONG = Job("long.0", "long", 9)
+BAD = {
+    "every_job_is_done": case([], unstarted=[A]),
+    "attempts_are_fair": case([(A, 0)], **reading("dead letters", [("g", A.name)])),
+    "never_early": case([(replace(A, after_s=2), 1.9)]),
+    "never_expired": case([(_LONG, 0), (replace(B, expires_s=5), 9)]),
+    "no_needless_repeat": case([(A, 0), (A, 0.3)]),
+    "transactions_commit_once": case([(A, 0)], **reading("receipts", Counter({"g a.0": 2}))),
+    "cancels_hold": case([(A, 0.5)], changes=[Change("cancel", A, 0.1, 0.2, "already_fired")]),
+    "revocations_hold": case([(A, 60)], "ordered", "celery", **reading("revoke", [A])),
+    "pauses_hold": case([(A, 0)], limits={"pause": 0}),
+    "key_order": case([(B, 0), (A, 0.3)], "keyed"),
+    "key_concurrency": case([(A, 0), (B, 0.1)], "fair", limits={"key_concurrency": 1}),
+    "group_concurrency": case([(A, 0), (B, 0.1)], limits={"concurrency": 1}),
+    "key_rate": case([(A, 0), (B, 0.8)], "fair", limits={"key_rate": 1}),
+    "group_rate": case(FLOOD, limits={"rate": 2}),
+    "keys_take_turns": case([*FLOOD[:9], (Job("new.9", "new", 0), 1.8)], "fair"),
+    "no_idle_capacity": case([(A, 0), (B, 2)]),
+    "no_overtaking": case([(_LONG, 0), (FLOOD[0][0], 9), *_OVERTAKING], workers=2),
+    "batches_stay_large": case(_SMALL, "keyed", "batches"),
+    "replays_are_exact": case([(A, 0)], **reading("replay", [A.name, A.name])),
+    "backups_are_whole": case([(A, 0)], **reading("backup", [])),
+    "pending_events_are_exact": case([], unstarted=[TIMER], **reading("pending", [])),
+    "counts_are_exact": case([], unstarted=[TIMER], **reading("statistics", (1, 2))),
+    "lags_are_exact": case([(A, 0)], **reading("lags", {"g": 2})),
+    "stories_are_found": case([(A, 0)], **reading("story", (A, False))),
+    "new_groups_get_everything": case([(A, 0)], **reading("new group", [])),
+    "publishes_are_served": case([], **reading("publish", ("native", [A], "Timeout"))),
+    "right_clocks_are_trusted": case([], **reading("fenced", (0, ["m2"]))),
+    "operations_succeed": case([], **split(1, 62, "failed")),
+}
+
+
+@pytest.mark.parametrize("rule", BAD)
+def test_a_rule_rejects_a_bad_history(rule):
+    assert rule in broken(*BAD[rule])
+
+
+def test_every_rule_has_a_bad_history():
+    rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
+    assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}
+
+
+@needs(PROMTOOL, "needs Prometheus's promtool")
+@pytest.mark.parametrize(
+    ("page", "rules"),
+    [
+        (None, set()),
+        ('chronosdb_problem{kind="disk_stalled"} 1.0', set()),
+        ('chronosdb_problem{kind="disk_stalled"} 0.0', {"outages_raise_alerts"}),
+    ],
+)
+def test_an_outage_needs_a_shipped_alert(page, rules):
+    assert broken(*case([], **reading("metrics in an outage", [page]))) == rules
+
+
+@pytest.mark.parametrize(("end_s", "rules"), [(4, set()), (30, {"no_idle_capacity"})])
+def test_a_split_may_hold_events_only_for_a_few_seconds(end_s, rules):
+    assert broken(*case([(A, end_s)], **split(0, end_s))) == rules
+
+
+@pytest.mark.parametrize(
+    ("kept", "thaw_s", "rules"),
+    [(1, 50, set()), (20, 50, {"no_idle_capacity"}), (1, 700, {"no_idle_capacity"})],
+)
+def test_a_frozen_worker_keeps_few_events_and_not_for_ever(kept, thaw_s, rules):
+    waiting = [(job, thaw_s + at_s) for job, at_s in FLOOD[:kept]]
+    program, history = case([(replace(A, seconds=0), 0), *waiting], workers=2)
+    history.lives[0].stalls.append((0.01, thaw_s))
+    history.end_s = thaw_s + 10
+    assert broken(program, history) - {"no_overtaking"} == rules
+
+
+def test_an_event_that_was_published_to_a_frozen_worker_must_move():
+    program, history = case([(A, 50)], workers=2)
+    history.lives[0].stalls.append((-1, 50))
+    assert broken(program, history) == {"no_idle_capacity"}
+
+
+def test_a_restore_excuses_only_the_loss_of_what_came_after_its_backup():
+    _, before = case([], unstarted=[A], restores=[[1, 5, 6]])
+    program, after = case([], unstarted=[A], restores=[[-1, 5, 6]])
+    assert "every_job_is_done" in broken(program, before)
+    assert "every_job_is_done" not in broken(program, after)
+
+
+def test_an_outcome_that_is_worse_than_on_redis_is_a_finding():
+    program, ours = case([(A, 0), (A, 1)], kind="celery")
+    _, theirs = case([(A, 0)], kind="celery")
+    assert [one.tags for one in twin.compare(program, ours, theirs)] == [
+        {"tasks that started twice"}
+    ]
+    assert twin.compare(program, theirs, ours) == []
+
+
+def test_only_steps_that_have_overlapped_are_a_pair():
+    spans = [Span("backup", (), 1, 3), Span("erase", (), 2, 4), Span("audit", (), 5, 6)]
+    seen = pairs.pairs_in(*case([], spans=spans))
+    assert ("erase", "backup") not in pairs.missing(seen)
+    assert ("audit", "backup") in pairs.missing(seen)
+
+
+def test_the_generator_uses_every_step_and_every_kind_of_consumer():
+    programs = [generate(kind, seed) for kind in KINDS for seed in range(30)]
+    assert {step[0] for one in programs for step in one.steps} == {*STEPS, "wait", "reach"}
+    assert {plan.kind for one in programs for _, plan in one.places} == set(pairs.CONSUMERS)
+
+
+def test_every_public_operation_and_kind_of_consumer_has_a_step_or_an_exemption():
+    parts = {
+        "cluster": ClusterAdmin,
+        "dlq": DeadLetters,
+        "schedules": Schedules,
+        "webhooks": Webhooks,
+    }
+    public = {name for name in vars(Client) if name not in parts}
+    public |= {f"{part}.{name}" for part, kind in parts.items() for name in vars(kind)}
+    public |= {endpoint.handler.__name__ for endpoint in ENDPOINTS}
+    public |= {f"mode.{mode}" for mode in (*MODES, "kafka")}
+    public |= {f"contrib.{one.name}" for one in iter_modules(contrib.__path__) if one.ispkg}
+    public = {name for name in public if not name.rpartition(".")[2].startswith("_")}
+    assert public == coverage.EXERCISED.keys() ^ coverage.EXEMPT.keys()
+    assert set(coverage.EXERCISED.values()) <= set(pairs.FEATURES)
