@@ -11,7 +11,7 @@ import trio
 
 from bench.host import free_ports
 from chronosdb.common.tls import client_context
-from tests.process import conversions, lost_machines
+from tests.process import conversions
 from tests.process.harness import chronos, http_get
 from tests.process.machine_cluster import EVENTS, assert_whole, fill, machine_cluster
 from tests.process.rolling_upgrade import RELEASED, extract
@@ -74,16 +74,6 @@ async def test_standalone_workers_become_the_first_machine_of_a_cluster(cluster)
 async def test_a_released_node_takes_every_form_although_killed_in_each_step(tmp_path):
     released = extract(RELEASED[0], tmp_path / "released")
     await conversions.convert(tmp_path, released, "standalone", 1, Random(0))
-
-
-@pytest.mark.soak
-async def test_jobs_run_once_while_a_machine_is_killed_and_another_replaces_it(tmp_path):
-    """The full run also bounds the wait for acks, which a busy test machine cannot."""
-    counts, _ = await lost_machines.run(tmp_path, ["a"], size=1, longest_s=2)
-    assert counts["published"]
-    assert counts["lost"] == 0
-    assert counts["started twice"] == 0
-    assert counts["overlapping"] == 0
 
 
 @pytest.mark.soak
