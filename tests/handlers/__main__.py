@@ -37,6 +37,8 @@ def _try(shows, shrinks, name):
     program = shrink(program, shrinks) if shrinks else program
     folder = Path(tempfile.mkdtemp(prefix=f"{kind}-{seed}-"))
     history, findings = trial(program, folder)
+    if busy_s := sum(one.end_s - one.begin_s for one in history.read("overload")):
+        click.echo(f"{name}: the machine was overloaded for {busy_s:.0f} s, which excuses waits")
     if shows or shrinks:
         _show(program, history)
     if program.is_real and (shows or not all(map(known_as, findings))):

@@ -16,6 +16,8 @@ from tests.handlers.steps.audit import listed, read_topic
 _HEAL_S = 120
 #: If no call runs for this long, none will. It exceeds an ack timeout with the first backoffs.
 _STUCK_S = 50
+#: A webhook repeats a call that has timed out within this time.
+_WEBHOOK_S = 300
 #: Redis returns a killed worker's tasks only after an hour, so there is no use in waiting long.
 _STUCK_ON_REDIS_S = 10
 
@@ -49,7 +51,8 @@ async def _drain(world):
     moved = ["rescheduled"] * any(one.kind == "reschedule" for one in history.changes)
     while behind := [one for one in world.program.groups if await _is_behind(world, one)]:
         last_s = max([began_s, *(one.end_s for one in history.calls)])
-        if trio.current_time() > min(last_s + stuck_s, TIMER_S / 2):
+        has_webhook = any("webhook" in one.kinds for one in behind)
+        if trio.current_time() > min(last_s + stuck_s + _WEBHOOK_S * has_webhook, TIMER_S / 2):
             for group in behind:
                 world.report("groups_drain", f"{group.name} is still behind", *group.kinds, *moved)
             break

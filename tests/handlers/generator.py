@@ -28,9 +28,18 @@ _PHASES = {
     "split": (*SPLIT_PHASES, "sealing", "opening", "end"),
     "backup": ("cutting", "copying"),
     "undo_cancel": ("cancelled",),
-    **dict.fromkeys(("restore", "restart", "kill", "stay_away"), _DOWN),
+    **dict.fromkeys(("restore", "restart", "kill"), _DOWN),
+    "stay_away": ("down", "dropped", "dropped", "returning"),
     **dict.fromkeys(("drain", "rebalance", "add_machine"), ("moving",)),
     **dict.fromkeys(("change_workers", "replace_machine"), ("down", "moving")),
+}
+_OUTAGES = ("restart", "kill", "stay_away", "freeze", "hang_disk", "wrong_clock", "restore")
+_OUTAGES += ("change_workers", "replace_machine")
+#: Some faults take three or four steps. Those of one theme are likely to be in one program.
+_THEMES = {
+    "consumers": ("flood", "long_jobs", "urgent", "pause", "cancel", "kill_consumer", "deploy"),
+    "splits": ("split", "long_jobs", "expiring", "trickle", "backup", "repeat", "audit"),
+    "machines": ("stay_away", "wrong_clock", "change_workers", "busy_port", "drain", "rebalance"),
 }
 #: These happen at most once in a program, because they take long or cannot be repeated.
 _ONCE = ("finalize", "replace_machine", "add_machine", "restore", "stay_away", "poison")
@@ -48,7 +57,7 @@ def generate(kind, seed):
 
 def _choose_site(rng, program, kind):
     clusters = ((1, 1, 1), (2, 1, 1), (3, 1, 1), (3, 1, 1), (2, 2, 1))
-    sites = {"cluster": clusters, "real": ((1,), (2,), *clusters[:2], *clusters[:2])}
+    sites = {"cluster": clusters, "real": ((1,), (2,), *clusters[:2])}
     program.machines = rng.choice(sites.get(kind, [(1,)]))
     program.is_upgrading = program.is_cluster and rng.random() < 0.4
     queues = {"real": ("plain", "celery", "django")[program.seed % 3], "twin": "celery"}
@@ -162,20 +171,13 @@ class _Steps:
         self.work_left_s = 400 if kind == "node" else 50
         # Steps return to the same few things, so that they meet.
         self.favourite_machine = rng.choice((0, 0, 1, 2)) * program.is_cluster
+        #: If faults strike only the favourite, a majority is always well, and must serve.
+        self.spares_majority = program.seed % 3 == 0
 
     def write(self):
         rng = self.rng
         possible = [name for name in STEPS if self._is_possible(name)]
-        count = rng.randint(3, 12)
-        if self.program.is_cluster:  # It costs more, so more must happen in it.
-            count += 24 if self.program.is_real else 6
-        chosen = rng.sample(possible, min(count, len(possible)))
-        # The steps that few programs can have get a better chance.
-        rare = [name for name in possible if name in {*CLUSTER_STEPS, "split", "change_workers"}]
-        chosen += [name for name in rare if name not in chosen and rng.random() < 0.4]
-        chosen += ["flood", "burst", "long_jobs"][: rng.randint(1, 3)]
-        chosen += rng.choices(chosen, k=4)
-        rng.shuffle(chosen)
+        chosen = self._choose(possible)
         # These last, so they come first.
         for name in sorted(CELERY_STEPS.intersection(possible)):
             if self.program.is_cluster or rng.random() < 0.5:
@@ -190,10 +192,43 @@ class _Steps:
         gathering = 0
         for name in chosen:
             self.step(name)
+            is_away = self.program.is_cluster and self.program.steps[-1][0] == "stay_away"
+            if is_away and not self.spares_majority:
+                self._reshape()
             # A finalization is short and rare, so many steps start together with it.
             gathering = 7 if name == "finalize" else gathering - 1
             if gathering <= 0:
                 self._delay(name)
+
+    def _choose(self, possible):
+        """Return the names of the steps: most of one theme, and some of all the others."""
+        rng = self.rng
+        is_cluster = self.program.is_cluster
+        theme = _THEMES[rng.choice([*_THEMES, *["machines"] * 2 * is_cluster])]
+        others = [name for name in possible if name not in theme]
+        # A machine's fault excuses every wait for a while, so many programs have no other.
+        if rng.random() < 0.5 and not (is_cluster and self.program.is_real):
+            others = [name for name in others if name not in _OUTAGES]
+        # A cluster costs more, so more must happen in it.
+        count = rng.randint(1, 8) + is_cluster * (26 if self.program.is_real else 6)
+        chosen = rng.sample(others, min(count, len(others)))
+        chosen += [name for name in theme if name in possible and rng.random() < 0.7]
+        chosen += [name for name in others if name in CLUSTER_STEPS and rng.random() < 0.25]
+        chosen += ["flood", "burst", "long_jobs"][: rng.randint(1, 3)]
+        chosen += rng.choices(chosen, k=3)
+        rng.shuffle(chosen)
+        return chosen
+
+    def _reshape(self):
+        """Let an operator move replicas, and then leaders, while a machine is missing."""
+        away = self.program.steps[-1][1]
+        first, second = self.rng.sample([number for number in range(3) if number != away], 2)
+        replicas = [("drain", *self.drain()), ("change_workers", first, False), ("rebalance",)]
+        leaders = [("transfer", *self.transfer()), ("restart", second), ("restart", second)]
+        self.add("reach", "stay_away", "dropped")
+        for steps in (replicas, leaders):
+            self.add(*self.rng.choice(steps))
+            self.add("wait", 4)
 
     def _delay(self, name):
         """Decide when the next step starts: with this one, in one of its phases, or later."""
@@ -257,7 +292,8 @@ class _Steps:
 
     def machine(self):
         other = self.rng.randrange(len(self.program.machines))
-        return self.rng.choice((self.favourite_machine, other))
+        number = self.rng.choice((self.favourite_machine, other))
+        return self.favourite_machine if self.spares_majority else number
 
     def timer(self):
         if not self.timers_left:
@@ -370,7 +406,15 @@ class _Steps:
 
     # Groups.
 
+    def backlog(self):
+        """Often give the next step some work to meet."""
+        for name in ("long_jobs", "flood", "urgent"):
+            if self._is_possible(name) and self.rng.random() < 0.4:
+                self.step(name)
+                self.add("reach", name, "end")
+
     def pause(self):
+        self.backlog()
         return self.group(), self.rng.choice((1, 4, 9))
 
     def limit(self):
@@ -393,6 +437,7 @@ class _Steps:
 
     def kill_consumer(self):
         """Kill a consumer once, or several times as a series of bad deploys does."""
+        self.backlog()
         place = self.consumer()
         for _ in range(self.rng.choice((0, 0, 1, 2))):
             self.add("kill_consumer", place)
@@ -435,6 +480,7 @@ class _Steps:
     # Growing.
 
     def split(self):
+        self.backlog()
         return (self.rng.choice((2, 2, 4)),)
 
     def cancel_split(self):
@@ -449,7 +495,7 @@ class _Steps:
         return (self.rng.random() < 0.5,)
 
     def transfer(self):
-        return (self.rng.randrange(6),)
+        return (self.rng.randrange(60),)
 
     drain = transfer
 

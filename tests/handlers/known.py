@@ -34,11 +34,6 @@ KNOWN = (
     Known("Events expire while a split waits", _WAITS, ("during a split", "expired")),
     Known("A split stops all groups until the longest job has ended", _WAITS, ("during a split",)),
     Known("A split is given up beside a long job", ("operations_succeed",), ("split",)),
-    Known(
-        "A Kafka producer loses deduplication and key order in a split",
-        ANY,
-        ("Kafka across a split",),
-    ),
     # Buffers
     Known("Suspicion idles workers", _WAITS, ("after two kills",)),
     Known("An urgent event waits behind a busy worker", _WAITS, ("urgent",)),
@@ -77,6 +72,11 @@ KNOWN = (
     Known("One machine's disk forms a quorum", ("majority_of_machines",)),
     Known("One machine's clock outvotes two", ("right_clocks_are_trusted",)),
     # Clients
+    Known(
+        "A Kafka producer loses deduplication and key order in a split",
+        ANY,
+        ("Kafka across a split",),
+    ),
     Known(
         "A thawed producer waits on a forgotten connection", ("publishes_are_served",), ("thawed",)
     ),

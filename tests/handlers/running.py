@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 from dataclasses import replace
 
 import trio
@@ -90,11 +91,11 @@ def run_real(program, folder, *stages):
 
 
 async def _watch_load(overloads):
-    """Log when this process did not get to run. The nodes may then have stalled too."""
+    """Log when the machine was too busy for any limit on a wait to mean something."""
     while True:
         begin_s = trio.current_time()
-        await trio.sleep(0.1)
-        if trio.current_time() > begin_s + 1:
+        await trio.sleep(0.5)
+        if trio.current_time() > begin_s + 1.5 or os.getloadavg()[0] > 3 * os.cpu_count():
             overloads.append(Reading("overload", begin_s, trio.current_time(), None))
 
 

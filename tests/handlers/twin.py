@@ -29,32 +29,41 @@ def outcomes(program, history):
     firsts = {}
     for call in sorted(history.calls, key=lambda call: call.start_s):
         firsts.setdefault(call.job, call.start_s)
-    # No broker keeps a task from running again if its worker was killed before its ack.
-    counts = Counter(one.job for one in history.calls if not one.life.was_killed)
+    # On any broker, a task runs again if its worker ends before its ack. Redis takes an hour for it.
+    counts = Counter(one.job for one in history.calls if one.life.left_s >= history.end_s)
     owed = Ledger(program, history).owed_to(program.groups[0])
     killed = sum(life.plan.concurrency for life in history.lives if life.was_killed)
-    faults = [one[1:] for one in history.outages] + [s for one in history.lives for s in one.stalls]
-    faults = widened([*faults, *history.periods_of("kill_consumer", "deploy")], 10)
-    calm = [one for one in history.read("ping") if not overlap(faults, one.begin_s, one.end_s)]
-    revoked = [(job, one.begin_s) for one in history.read("revoke") for job in one.value]
-    waits = [
-        firsts[job] - max(publishes[job].acked_s, publishes[job].due_s)
-        for job in owed & firsts.keys()
-    ]
+    # The brokers and the workers take different times to start, which is not compared.
+    faults = history.periods_of("restart", "kill", "kill_consumer", "deploy", "freeze_consumer")
+    faults = widened([*faults, *(one[1:3] for one in history.read("overload"))], 5)
+    pings = [one[1:3] for one in history.read("ping")]
+    revokes = [one for one in history.read("revoke") if not overlap(faults, *one[1:3])]
+    revoked = [(job, one.begin_s) for one in revokes for job in one.value]
+    waits = [(_ready_s(publishes[job]), firsts[job]) for job in owed & firsts.keys()]
     return {
         "tasks that never started": max(0, len(owed - firsts.keys()) - killed),
         "tasks that started early": sum(firsts[job] < publishes[job].due_s for job in firsts),
         "tasks that started twice": sum(count > 1 for count in counts.values()),
-        "tasks that were passed over": _passed_over(program, publishes, firsts),
+        "tasks that were passed over": _passed_over(program, publishes, firsts, faults),
         "tasks that started after their revocation": sum(
             time_s < firsts.get(job, -inf) for job, time_s in revoked
         ),
-        "seconds for a ping": max((one.end_s - one.begin_s for one in calm), default=0),
-        "seconds of the longest wait": max(waits, default=0),
+        "seconds for a ping": _longest(pings, faults),
+        "seconds of the longest wait": _longest(waits, faults),
     }
 
 
-def _passed_over(program, publishes, firsts):
+def _ready_s(publish):
+    return max(publish.acked_s, publish.due_s)
+
+
+def _longest(periods, faults):
+    return max(
+        (end - begin for begin, end in periods if not overlap(faults, begin, end)), default=0
+    )
+
+
+def _passed_over(program, publishes, firsts, faults):
     """Count them within each priority. A fair queue, or one of several partitions, has no one order."""
     if program.groups[0].mode == "fair" or program.partitions > 1:
         return 0
@@ -62,7 +71,8 @@ def _passed_over(program, publishes, firsts):
     earliest_s = {False: inf, True: inf}
     due = [job for job in firsts if not job.after_s]
     for job in sorted(due, key=lambda job: (publishes[job].called_s, publishes[job].index))[::-1]:
-        count += firsts[job] > earliest_s[job.is_side] + _PASSED_S
+        is_calm = not overlap(faults, publishes[job].called_s, firsts[job])
+        count += is_calm and firsts[job] > earliest_s[job.is_side] + _PASSED_S
         earliest_s[job.is_side] = min(earliest_s[job.is_side], firsts[job])
     return count
 

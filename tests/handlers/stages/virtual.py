@@ -82,6 +82,7 @@ class VirtualMachine:
         self.nodes = [stage.node(name, membership)]
         self._stage = stage
         self._is_up = False
+        self._has_new_workers = False
         self._error_s = 0
         self._names = (f"{name}.{number}" for number in count(2))
         self._next_name = next(self._names)
@@ -188,10 +189,12 @@ class VirtualMachine:
                     for node in self.nodes:
                         if not node.running:
                             node.launch()
-            if self._is_up and len(self.nodes) != self.workers:
+            surplus = len(self.nodes) - self.workers
+            if self._is_up and (surplus or self._has_new_workers):
+                task = self._add if surplus < 0 else self._retire if surplus else self._rebalance
                 with suppress(ChronosError):
                     async with self._stage.connect() as db:
-                        await (self._add if len(self.nodes) < self.workers else self._retire)(db)
+                        await task(db)
 
     async def _bury(self):
         """Clear away the nodes that have ended by themselves."""
@@ -219,11 +222,12 @@ class VirtualMachine:
             node.clock.set(step_ms=1000 * self._error_s)
             self.nodes.append(node)
             node.launch()
-        while len(self.nodes) == self.workers and self._is_up:
-            await trio.sleep(0.5)
-            if all(one.state == "alive" for one in (await db.cluster.status()).nodes):
-                await db.cluster.rebalance()
-                return
+            self._has_new_workers = True
+
+    async def _rebalance(self, db):
+        if all(one.state == "alive" for one in (await db.cluster.status()).nodes):
+            await db.cluster.rebalance()
+            self._has_new_workers = False
 
     async def _retire(self, db):
         node = self.nodes[-1]

@@ -107,18 +107,22 @@ async def _follow_moves(world, span):
 
 
 async def transfer(world, _span, choice):
-    """Give the first partition another leader."""
+    """Give each partition another leader."""
+    cluster = world.db.cluster
     topic = world.program.topic
-    first, *_ = await world.insist(world.db.cluster.topic, topic)
-    others = [one.node for one in first.copies if one.node != first.leader] or [first.leader]
-    with suppress(InvalidArgument, NotFound, Conflict):  # The replica has moved meanwhile.
-        await world.insist(world.db.cluster.transfer, others[choice % len(others)], topic=topic)
+    for one in await world.insist(cluster.topic, topic):
+        others = [copy.node for copy in one.copies if copy.in_sync and copy.node != one.leader]
+        with suppress(InvalidArgument, NotFound, Conflict):  # The replica has moved meanwhile.
+            if others:
+                to = others[choice % len(others)]
+                await world.insist(cluster.transfer, to, topic=topic, partition=one.partition)
 
 
 async def drain(world, span, choice):
-    """Drain a machine or one of its workers for a while."""
+    """Drain a machine or one of its further workers for a while."""
     cluster = world.db.cluster
     nodes = (await world.insist(cluster.status)).nodes
+    nodes += [one for one in nodes if one.name != one.machine_name] * 3
     name = nodes[choice % len(nodes)].name
     with suppress(NotFound, Conflict):  # It was removed meanwhile.
         await world.insist(cluster.drain, name)

@@ -7,6 +7,8 @@ import trio
 STEPS = ("restart", "kill", "stay_away", "freeze", "hang_disk", "wrong_clock", "busy_port")
 #: The cluster must have fenced a machine whose clock has been wrong for this long, and no other.
 _FENCED_S = 6
+#: By then, the leaders have dropped a machine that is down from their in-sync replicas.
+_DROPPED_S = 8
 
 
 async def restart(world, span, number):
@@ -27,7 +29,9 @@ stay_away = kill
 
 async def _return(world, span, machine, after_s):
     world.enter(span, "down")
-    await trio.sleep(after_s)
+    await trio.sleep(min(after_s, _DROPPED_S))
+    world.enter(span, "dropped")
+    await trio.sleep(max(0, after_s - _DROPPED_S))
     world.enter(span, "returning")
     if problem := await machine.start():
         world.report("machines_start", f"{machine.name}: {problem}")
