@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -26,6 +27,8 @@ from tests.handlers.running import shrink, trial
 
 def _prepare():
     logging.getLogger().addHandler(logging.NullHandler())  # Failing handlers are logged.
+    # The processes of a real program are ended on the way out.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     gc_tuning.collect_rarely()
     gc_tuning.freeze_heap()
 

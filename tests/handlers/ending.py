@@ -36,7 +36,7 @@ async def end(world):
 
 
 def is_well(status):
-    is_whole = all(one.state == "alive" for one in status.nodes)
+    is_whole = not any(one.kind == "node_down" for one in status.problems)
     return is_whole and not (status.leaderless or status.behind or status.moving)
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import gc
-import os
 from dataclasses import replace
+from pathlib import Path
 
 import trio
 
@@ -94,9 +94,14 @@ async def _watch_load(overloads):
     """Log when the machine was too busy for any limit on a wait to mean something."""
     while True:
         begin_s = trio.current_time()
-        await trio.sleep(0.5)
-        if trio.current_time() > begin_s + 1.5 or os.getloadavg()[0] > 3 * os.cpu_count():
+        before_s = _waited_for_cpu_s()
+        await trio.sleep(2)
+        if trio.current_time() > begin_s + 3 or _waited_for_cpu_s() > before_s + 0.7:
             overloads.append(Reading("overload", begin_s, trio.current_time(), None))
+
+
+def _waited_for_cpu_s():
+    return int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
 
 
 def shrink(program, rule):

@@ -31,6 +31,7 @@ class Conditions:
         self.transit_s += _REAL_TRANSIT_S * program.is_real
         self.outages = [(begin_s, end_s) for _, begin_s, end_s in history.outages]
         self.restores = [(begin_s, end_s) for _, begin_s, end_s in history.restores]
+        self.overloads = [(one.begin_s, one.end_s) for one in history.read("overload")]
         self.splits = history.periods_of("split")
         #: When nothing had to work, because a majority was out or had only just returned.
         self.down = union([*self._without_majority(), *widened(self.restores, RECOVERY_S)])
@@ -50,8 +51,7 @@ class Conditions:
         for number, begin_s, end_s in self.history.outages:
             by_machine[number].append((begin_s, end_s + RECOVERY_S))
         out = [period for own in by_machine.values() for period in union(own)]
-        overloads = [(one.begin_s, one.end_s) for one in self.history.read("overload")]
-        return at_least(1 + self.program.is_cluster, out) + widened(overloads, RECOVERY_S)
+        return at_least(1 + self.program.is_cluster, out) + widened(self.overloads, _HANDOVER_S)
 
     def steps_during(self, begin_s, end_s):
         """Return the names of the steps that ran in a period."""

@@ -62,9 +62,10 @@ def never_early(view):
 
 
 def never_expired(view):
-    if "fetch" in view.group.kinds:
+    """Kafka consumers get expired events too. Only Celery's workers know a task's expiry."""
+    if "fetch" in view.group.kinds or (view.program.queue == "celery") != ("celery" in view.tags):
         return
-    wrong = view.history.periods_of("wrong_clock")
+    wrong = view.history.periods_of("wrong_clock") + view.around.overloads
     for call in view.calls:
         end_s = view.history.publishes[call.job].expires_s
         is_excused = overlap([*wrong, *call.life.stalls], end_s, call.start_s)
