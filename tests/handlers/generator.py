@@ -41,6 +41,12 @@ _THEMES = {
     "splits": ("split", "long_jobs", "expiring", "trickle", "backup", "repeat", "audit"),
     "machines": ("stay_away", "wrong_clock", "change_workers", "busy_port", "drain", "rebalance"),
 }
+#: The steps that end at once, with the chance that one starts a volley of them.
+_SHORT = dict.fromkeys(("cancel", "cancel_key", "erase", "reschedule", "update_topic"), 0.04)
+_SHORT |= dict.fromkeys(("reset", "retry_now", "retry_letters", "audit", "repeat", "timers"), 0.04)
+_SHORT |= dict.fromkeys(("kill_consumer", "deploy", "cancel_split", "backup", "undo_cancel"), 0.04)
+_SHORT |= {"transfer": 0.5, "finalize": 1}
+_QUICK_WORK = ("burst", "delayed", "expiring", "urgent", "poison", "new_group", "thaw_producer")
 #: These happen at most once in a program, because they take long or cannot be repeated.
 _ONCE = ("finalize", "replace_machine", "add_machine", "restore", "stay_away", "poison")
 _ONCE += tuple(CELERY_STEPS)
@@ -57,9 +63,9 @@ def generate(kind, seed):
 
 def _choose_site(rng, program, kind):
     clusters = ((1, 1, 1), (2, 1, 1), (3, 1, 1), (3, 1, 1), (2, 2, 1))
-    sites = {"cluster": clusters, "real": ((1,), (2,), *clusters[:2])}
+    sites = {"cluster": clusters, "real": [(2, 1, 1)] if program.seed % 2 else [(1,), (2,)]}
     program.machines = rng.choice(sites.get(kind, [(1,)]))
-    program.is_upgrading = program.is_cluster and rng.random() < 0.4
+    program.is_upgrading = program.is_cluster and rng.random() < (0.7 if program.is_real else 0.4)
     queues = {"real": ("plain", "celery", "django")[program.seed % 3], "twin": "celery"}
     program.queue = queues.get(kind, "plain")
     program.partitions = rng.choice((6, 3, 3, 1) if program.is_cluster else (1, 1, 3))
@@ -79,7 +85,7 @@ def _groups(rng, program, kind):
     """Return the group of the queue's own workers, and some of other kinds."""
     own = _workers if program.queue == "plain" else _framework
     makers = [_batches, _webhook, _fetch, _mixed, _workers]
-    count = {"twin": 0, "real": 3}.get(kind, rng.choice((0, 1, 1, 2)))
+    count = {"twin": 0, "real": 5 if program.is_cluster else 2}.get(kind, rng.choice((0, 1, 1, 2)))
     others = rng.sample(makers, count)
     if kind == "real" and _mixed not in others:
         others[-1] = _mixed
@@ -178,6 +184,8 @@ class _Steps:
         rng = self.rng
         possible = [name for name in STEPS if self._is_possible(name)]
         chosen = self._choose(possible)
+        if "finalize" in possible and rng.random() < 0.15:
+            self.step("finalize")
         # These last, so they come first.
         for name in sorted(CELERY_STEPS.intersection(possible)):
             if self.program.is_cluster or rng.random() < 0.5:
@@ -187,18 +195,29 @@ class _Steps:
         self.step(rng.choice(("flood", "burst", "trickle")))
         self.step("timers" if "timers" in possible else "burst")
         self.add("wait", 0.5)
-        if "finalize" in possible:
-            chosen.insert(rng.randint(0, len(chosen) // 2), "finalize")
-        gathering = 0
+        if "finalize" in possible and "finalize" not in self.used:
+            chosen.insert(rng.randint(0, len(chosen) // 3), "finalize")
         for name in chosen:
-            self.step(name)
+            # A finalization is short and rare, so it always starts together with many steps.
+            if name in _SHORT and name not in self.used and rng.random() < _SHORT[name]:
+                self._volley(name)
+            else:
+                self.step(name)
             is_away = self.program.is_cluster and self.program.steps[-1][0] == "stay_away"
             if is_away and not self.spares_majority:
                 self._reshape()
-            # A finalization is short and rare, so many steps start together with it.
-            gathering = 7 if name == "finalize" else gathering - 1
-            if gathering <= 0:
-                self._delay(name)
+            self._delay(name)
+
+    def _volley(self, first):
+        """Start a step together with most of the short ones, which would otherwise seldom meet."""
+        others = [name for name in (*_SHORT, *_QUICK_WORK) if name not in {first, "finalize"}]
+        names = [name for name in others if self._is_possible(name) and self.rng.random() < 0.6]
+        names = [name for name in names if name not in _ONCE or name not in self.used]
+        # Choosing a step's arguments can add other steps before it.
+        steps = [(name, *getattr(self, name, tuple)()) for name in [*names, first]]
+        self.used.update(step[0] for step in steps)
+        self.rng.shuffle(steps)
+        self.program.steps += steps
 
     def _choose(self, possible):
         """Return the names of the steps: most of one theme, and some of all the others."""
@@ -210,9 +229,10 @@ class _Steps:
         if rng.random() < 0.5 and not (is_cluster and self.program.is_real):
             others = [name for name in others if name not in _OUTAGES]
         # A cluster costs more, so more must happen in it.
-        count = rng.randint(1, 8) + is_cluster * (26 if self.program.is_real else 6)
+        count = rng.randint(1, 8) + is_cluster * (len(others) if self.program.is_real else 6)
+        share = 1 if is_cluster and self.program.is_real else 0.7
         chosen = rng.sample(others, min(count, len(others)))
-        chosen += [name for name in theme if name in possible and rng.random() < 0.7]
+        chosen += [name for name in theme if name in possible and rng.random() < share]
         chosen += [name for name in others if name in CLUSTER_STEPS and rng.random() < 0.25]
         chosen += ["flood", "burst", "long_jobs"][: rng.randint(1, 3)]
         chosen += rng.choices(chosen, k=3)
@@ -232,6 +252,9 @@ class _Steps:
 
     def _delay(self, name):
         """Decide when the next step starts: with this one, in one of its phases, or later."""
+        if name == "pause" and self.rng.random() < 0.7:  # Events arrive while it lasts.
+            self.add("wait", 2.7)
+            self.step("urgent" if self.program.has_priorities else "burst")
         if name in _PHASES and self.rng.random() < 0.7:
             self.add("reach", name, self.rng.choice(_PHASES[name]))
         elif self.rng.random() < 0.45:
@@ -309,8 +332,8 @@ class _Steps:
     # Work.
 
     def flood(self):
-        seconds = self.rng.choice((0, 0.03, 0.2))
-        count = self.rng.choice((50, 50, 120 if seconds else 300))
+        seconds = self.rng.choice((0, 0, 0.03, 0.2, 0.2, 2))
+        count = self.rng.choice({0: (50, 300), 2: (12,)}.get(seconds, (50, 50, 120)))
         if self.rng.random() < 0.3:
             return self.via(), [self.job(f"u{len(self.jobs)}", seconds) for _ in range(count)]
         key = self.tenant()
@@ -318,7 +341,9 @@ class _Steps:
         is_slow |= any(
             one.kinds == {"batches"} and one.mode == "keyed" for one in self.program.groups
         )
-        return self.via(), [self.job(key, seconds) for _ in range(16 if is_slow else count)]
+        return self.via(), [
+            self.job(key, seconds) for _ in range(min(16, count) if is_slow else count)
+        ]
 
     def burst(self):
         jobs = []
@@ -400,7 +425,8 @@ class _Steps:
         return f"every{len(self.program.steps)}", 5
 
     def revoke(self):
-        self.add("flood", "celery", jobs := [self.job("a", 0.03) for _ in range(150)])
+        self.work_left_s += 30  # Few of these are going to run.
+        self.add("flood", "celery", jobs := [self.job("revoked", 0.2) for _ in range(150)])
         self.add("reach", "flood", "end")
         return (jobs,)
 
@@ -415,7 +441,7 @@ class _Steps:
 
     def pause(self):
         self.backlog()
-        return self.group(), self.rng.choice((1, 4, 9))
+        return self.group(), self.rng.choice((1, 6, 9))
 
     def limit(self):
         number = self.group()

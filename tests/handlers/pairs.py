@@ -52,17 +52,20 @@ IMPOSSIBLE = {
 def _activity(program, history):
     """Return the periods in which each feature was active."""
     found = defaultdict(list)
+    firsts = {(one.life.group.name, one.job): one for one in reversed(history.calls)}
     ends_s = defaultdict(float)
-    for call in history.calls:
-        ends_s[call.life.group.name, call.job] = (
-            ends_s[call.life.group.name, call.job] or call.end_s
-        )
-    for span in history.spans:
-        jobs = span.arguments[1] if span.name in _WORK else ()
-        ends = [ends_s[group.name, job] for group in program.groups for job in jobs]
-        ends += [inf] * (span.name == "revoke")  # A revocation is stored, and stays in force.
-        if span.outcome != "skipped":
-            found[span.name].append((span.begin_s, max([span.end_s, *ends])))
+    for (_, job), call in firsts.items():
+        ends_s[job] = max(ends_s[job], call.end_s)
+    for span in (one for one in history.spans if one.outcome != "skipped"):
+        if span.name in _WORK:
+            own = {
+                job: history.publishes[job] for job in span.arguments[1] if job in history.publishes
+            }
+            found[span.name] += [
+                (one.called_s, max(one.called_s, ends_s[job])) for job, one in own.items()
+            ]
+        else:  # A revocation is stored, and stays in force.
+            found[span.name].append((span.begin_s, inf if span.name == "revoke" else span.end_s))
     for life in history.lives:
         if life.joined_s < inf:
             for name in (life.plan.kind, *["released client"] * bool(life.plan.release)):
