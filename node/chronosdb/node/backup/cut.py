@@ -26,6 +26,7 @@ from typing import Final
 import trio
 
 from chronosdb.client.backup_source import BackupSource
+from chronosdb.node.backup.gaps import gaps
 from chronosdb.raft import ClusterView, SortedMap, TopicInfo
 from chronosdb.raft.offline import decode_view
 from chronosdb.wire.errors import NotFound, Overloaded
@@ -34,6 +35,7 @@ from chronosdb.wire.messages import LogName, LogRange
 
 _REDRIVE_TIMEOUT_S: Final = 120.0
 _REDRIVE_RETRY_S: Final = 0.05
+_REOPEN_RETRY_S: Final = 2.0
 #: A relay resumes by itself after this long, in case the backup is interrupted.
 _PAUSE_MS: Final = 10_000
 _PAUSE_PER_LOG_MS: Final = 20
@@ -79,6 +81,9 @@ async def take_cut(source: BackupSource) -> Cut | None:
     if relaying and created:
         return None  # The cut may hold a transaction with effects on a new topic.
     if not all(log in ranges for log in logs):
+        return None
+    if gaps(view, (log for log in logs if ranges[log].end.lsn)):
+        await trio.sleep(_REOPEN_RETRY_S)  # A node of 0.6.0 is reopening them after a split.
         return None
     # A group that only a log knew of would be invisible, and still hold back retention.
     groups = {key: group for key, group in after.groups.items() if group.topic in view.topics}

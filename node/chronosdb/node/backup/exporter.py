@@ -27,6 +27,8 @@ T = TypeVar("T")
 _PAGE_BYTES: Final = 2 * 1024 * 1024
 #: Worker threads that all backups share; the others stay free for commits.
 _THREADS: Final = 2
+_COMMIT_S: Final = 2.0
+_POLL_S: Final = 0.005
 
 
 class Exporter:
@@ -61,8 +63,10 @@ class Exporter:
         """Return the committed range of a partition's log."""
         name = request.log
         await self._check_topic(name)
-        if self._broker.unopened(name.topic, name.partition):
+        if self._broker.unused(name.topic, name.partition):
             return m.LogRange(request.request, ORIGIN, ORIGIN, "")
+        await self._broker.ensure_open(name.topic, name.partition)
+        await self._wait_for_acknowledged(name)
         partition = self._leader(name)
         history = partition.history()
         # Read together: records that retention carried forward before `start` moved are below the end.
@@ -88,6 +92,18 @@ class Exporter:
         end_lsn = history.end_lsn
         data = await self._in_thread(lambda: _read_records(history.log, request, end_lsn))
         return m.LogPage(request.request, len(data), _page(data, request.skip))
+
+    async def _wait_for_acknowledged(self, name: m.LogName) -> None:
+        """Wait until the events that were acknowledged with `acks=leader` are committed too."""
+        lsn = self._leader(name).early_ack_lsn
+        deadline_s = trio.current_time() + _COMMIT_S
+        while self._leader(name).applied_lsn < lsn:
+            if trio.current_time() > deadline_s:
+                raise Overloaded(
+                    "events that were acknowledged with acks=leader have not reached a quorum of"
+                    " replicas; see `chronos cluster status`"
+                )
+            await trio.sleep(_POLL_S)
 
     async def _check_topic(self, name: m.LogName) -> None:
         def check() -> None:

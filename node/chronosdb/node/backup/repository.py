@@ -12,9 +12,10 @@ from contextlib import contextmanager, suppress
 from hashlib import sha256
 from typing import Final
 
-from chronosdb.node.backup.errors import BackupError, CorruptBackup
+from chronosdb.node.backup.errors import BackupError, CorruptBackup, IncompleteBackup
+from chronosdb.node.backup.gaps import describe_gaps, gaps_of
 from chronosdb.node.backup.manifest import Blob, Manifest, decode_manifest, encode_manifest
-from chronosdb.raft import ClusterView
+from chronosdb.raft import ClusterView, RaftError
 from chronosdb.raft.offline import decode_view
 from chronosdb.wal import Disk, DiskFull
 from chronosdb.wal.layout import join
@@ -106,12 +107,23 @@ class Repository:
         self._disk.fsync_dir(self.path)
 
     def prune(self, keep: int) -> list[int]:
-        """Delete all but the newest `keep` backups; return the numbers of the deleted ones."""
-        expired = self.numbers()[:-keep]
+        """Delete the backups before the newest `keep` whole ones, and return their numbers."""
+        expired = self.numbers()
+        kept = 0
+        while expired and kept < keep:
+            kept += self.incompleteness(expired.pop()) is None
         for number in expired:
             self._disk.unlink(self._manifest_path(number))
         self.delete_unused_blobs()
         return expired
+
+    def incompleteness(self, number: int) -> IncompleteBackup | None:
+        """Return what a backup lacks. Return None if it lacks nothing, or cannot be read."""
+        with suppress(BackupError, RaftError):
+            manifest = self.manifest(number)
+            if found := gaps_of(manifest, self.metadata(manifest)):
+                return IncompleteBackup(self._manifest_path(number), describe_gaps(found))
+        return None
 
     def delete_unused_blobs(self) -> None:
         """Delete data files that no backup uses. Do nothing if any manifest is unreadable."""

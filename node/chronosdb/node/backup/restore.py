@@ -7,12 +7,13 @@ placement from the backup and `initial_cluster`, and writes the logs that it hol
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Final
 
 from chronosdb.node.backup.errors import BackupError
+from chronosdb.node.backup.gaps import Gap, describe_gaps, gaps_of
 from chronosdb.node.backup.manifest import LogBackup, Manifest, encode_manifest, wal_point
 from chronosdb.node.backup.progress import Advance, Progress, no_progress
 from chronosdb.node.backup.reassign import reassign
@@ -42,7 +43,7 @@ from chronosdb.raft import (
 from chronosdb.raft.machine.placement import place
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.raft.offline import install_view
-from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
+from chronosdb.wal import DataDir, Disk, DiskFull, Log, LogOptions
 from chronosdb.wal.importing import import_log
 from chronosdb.wal.layout import TEMPORARY_SUFFIX
 from chronosdb.wal.segment import SegmentHeader
@@ -100,6 +101,7 @@ def restore_backup(
         )
     for blob in manifest.blobs():
         repository.check_size(blob)
+    missing = gaps_of(manifest, original)
     with _empty_directory(env.disk, config.data_dir):
         config = _node_config(env, replace(config, bootstrap="majority"), manifest, paused=paused)
         data_dir = DataDir(config.data_dir)
@@ -110,14 +112,19 @@ def restore_backup(
         view = _placed(original, manifest, config, identity.node_id)
         if paused:
             view = _paused(view, manifest)
+        # A missing log begins where its events ended, so that no offset is used twice.
         logs = [
             one
-            for one in manifest.logs
+            for one in (*manifest.logs, *(LogBackup(gap.log, gap.end, ()) for gap in missing))
             if identity.node_id in view.topics[one.log.topic].replicas[one.log.partition]
         ]
         written = _write_logs(env.disk, repository, logs, config, progress)
         install_view(env.disk, data_dir.raft, view, view.nodes)
-    warnings = [*_warnings(original, view), *_webhook_warnings(view)]
+    warnings = [
+        *_gap_warnings(manifest, missing),
+        *_warnings(original, view),
+        *_webhook_warnings(view),
+    ]
     if paused and any(group.mode == "kafka" for group in view.groups.values()):
         warnings.append("Kafka groups cannot be paused: start without --kafka-listen to hold them")
     return Restored(manifest, identity, view, written, warnings)
@@ -195,6 +202,15 @@ def _replication(topic: TopicInfo) -> int:
     return topic.settings.get("replication", 1)
 
 
+def _gap_warnings(manifest: Manifest, missing: Sequence[Gap]) -> Iterator[str]:
+    if missing:
+        yield (
+            f"backup {manifest.number} was taken during a split, and lacks the events of"
+            f" {describe_gaps(missing)}. Those partitions are now empty, and all else is restored."
+            " `chronos backup verify` shows which backups are whole; choose one with --backup"
+        )
+
+
 def _warnings(original: ClusterView, view: ClusterView) -> Iterator[str]:
     for name, topic in sorted(view.topics.items()):
         before = _replication(original.topics[name])
@@ -235,7 +251,11 @@ def _write_logs(
             partition = PartitionId(one.log.topic, one.log.topic_id, one.log.partition)
             directory = DataDir(config.data_dir).partition(partition.directory)
             header = SegmentHeader(partition.log_id, wal_point(one.start))
-            import_log(disk, directory, header, _records(repository, one, advance), options)
+            if one.chunks:
+                import_log(disk, directory, header, _records(repository, one, advance), options)
+            else:
+                with closing(Log.open(disk, directory, options, log_id=header.log_id)) as log:
+                    log.reset(header.start)
     return total
 
 

@@ -1,4 +1,4 @@
-"""Verifying backups: every file that a manifest names is read and compared with its checksum."""
+"""Verifies that backups lack no partition, and that each of their files matches its checksum."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ def verify_backups(
     repository: Repository, number: int | None = None, progress: Progress = no_progress
 ) -> dict[int, list[CorruptBackup]]:
     """Return the damaged files of the given backup, or of all backups, keyed by backup number.
+
+    The manifest of a backup that lacks partitions is listed last, as an `IncompleteBackup`.
 
     Raises:
         BackupError: there is no such backup, or this version cannot read it.
@@ -34,4 +36,6 @@ def verify_backups(
             advance(blob.size, "")
     for each, manifest in manifests.items():
         problems[each] = [corrupt[b.sha256] for b in manifest.blobs() if b.sha256 in corrupt]
+        if (incomplete := repository.incompleteness(each)) is not None:
+            problems[each].append(incomplete)
     return problems

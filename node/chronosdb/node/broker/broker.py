@@ -197,9 +197,21 @@ class Broker:
         return self._partition_manager.followers(self.topic(topic), index)
 
     def unopened(self, topic: str, index: int | None = None) -> Sequence[int]:
-        """Return the topic's partitions that are not open yet. `index` limits the check to one."""
+        """Return the topic's partitions that are not open yet. `index` limits the check to one.
+
+        They may hold events; see `unused`.
+        """
         info = self._metadata.view.topics.get(topic)
         return () if info is None else self._partition_manager.unopened(info, index)
+
+    def unused(self, topic: str, index: int | None = None) -> Sequence[int]:
+        """Return the topic's partitions that have never held anything, and so are not open.
+
+        No other partition that is not served may be taken for empty (guarantee I35). A standalone
+        node opens all that have a log before it serves, and closes them only for a split.
+        """
+        info = self._metadata.view.topics.get(topic)
+        return () if info is None or info.past_splits else self.unopened(topic, index)
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
         """Open all of a topic's partitions, or only partition `index`, unless already open.
@@ -237,7 +249,7 @@ class Broker:
             for index in range(info.partitions):
                 if replica := manager.leading(info, index) or manager.following(info, index):
                     sizes[info.name, index] = replica.log_bytes
-                elif self._standalone:  # The log is created on first use.
+                elif self.unused(info.name, index):  # The log is created on first use.
                     sizes[info.name, index] = 0
         return sizes
 

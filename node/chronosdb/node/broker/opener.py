@@ -115,7 +115,8 @@ class PartitionOpener:
         """Return the partitions that have any data on this node's disk. Does blocking I/O.
 
         A partition counts even if only its views remain, or its log's id is among the `synced`.
-        Opening such a partition then reports that its log is missing.
+        Opening such a partition then reports that its log is missing. Every partition of a split
+        topic counts, because none of them is opened on first use.
         """
         folders = set(self._env.disk.listdir(self.data_dir.partitions))
         every = (
@@ -126,7 +127,8 @@ class PartitionOpener:
         return [
             (topic, one.partition)
             for one, topic in every
-            if one.directory in folders
+            if topic.past_splits
+            or one.directory in folders
             or one.log_id in synced
             or saved_meta(self.views.namespaced(one.log_id))
         ]

@@ -16,7 +16,7 @@ from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.values import format_bytes, format_time
 from chronosdb.node.backup.create import DEFAULT_KEEP, Created, create_backup
-from chronosdb.node.backup.errors import BackupError
+from chronosdb.node.backup.errors import BackupError, IncompleteBackup
 from chronosdb.node.backup.manifest import Manifest
 from chronosdb.node.backup.recover import Condition, RecoveryPlan, plan_recovery, recover
 from chronosdb.node.backup.repository import Repository
@@ -55,7 +55,7 @@ def backup() -> None:
     metavar="N",
     default=DEFAULT_KEEP,
     show_default=True,
-    help="Keep the newest N backups in DIR and delete older ones.",
+    help="Keep the newest N whole backups in DIR and delete older ones.",
 )
 @click.option(
     "--quick",
@@ -123,7 +123,7 @@ def list_backups(app: App, directory: str) -> None:
 def verify(app: App, directory: str, number: int | None) -> None:
     """Verify every byte of the backups in DIR.
 
-    Lists corrupt files and exits with code 1 if there are any.
+    Lists corrupt files and missing partitions, and exits with code 1 if there are any.
     """
     with reported(directory):
         results = verify_backups(Repository(OsDisk(), directory), number, app.output.progress)
@@ -132,13 +132,16 @@ def verify(app: App, directory: str, number: int | None) -> None:
             files = [{"path": one.path, "reason": one.reason} for one in problems]
             app.output.json({"backup": each, "ok": not problems, "damaged": files})
         else:
-            verdict = f"backup {each}: {'DAMAGED' if problems else 'ok'}"
+            is_intact = all(isinstance(one, IncompleteBackup) for one in problems)
+            fault = "INCOMPLETE" if is_intact else "DAMAGED"
+            verdict = f"backup {each}: {fault if problems else 'ok'}"
             app.output.text([verdict, *(f"  {one.path}: {one.reason}" for one in problems)])
     corrupt = [problems[0] for problems in results.values() if problems]
     if corrupt:
+        extent = " in full" if any(isinstance(one, IncompleteBackup) for one in corrupt) else ""
         raise Failure(
-            f"{corrupt[-1]}; {len(corrupt)} of {counted(len(results), 'backup')} cannot be restored."
-            " Make a new one with `chronos backup create`"
+            f"{corrupt[-1]}; {len(corrupt)} of {counted(len(results), 'backup')} cannot be"
+            f" restored{extent}. Make a new one with `chronos backup create`"
         )
 
 

@@ -103,7 +103,7 @@ async def read_topics(broker: Broker, now_ms: int) -> list[Reading]:
     Each partition is read atomically, but other tasks may run between partitions.
     """
     topics = [
-        (info, len(broker.unopened(info.name)), broker.node_counters.of(info.id))
+        (info, len(broker.unused(info.name)), broker.node_counters.of(info.id))
         for info in sorted(broker.topics(), key=lambda info: info.id)
     ]
     partitions = broker.open_partitions()

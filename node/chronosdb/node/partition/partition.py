@@ -281,6 +281,11 @@ class Partition:
         return self._state.applied_lsn
 
     @property
+    def early_ack_lsn(self) -> int:
+        """The LSN after the last record that was acknowledged with `acks=leader`."""
+        return self._committer.early_ack_lsn
+
+    @property
     def is_writing(self) -> bool:
         """Whether a write group is under way."""
         return self._committer.is_writing

@@ -153,6 +153,7 @@ class Committer:
         "_window_checked_ms",
         "_writer",
         "_written",
+        "early_ack_lsn",
         "end_offset",
         "end_position",
         "feature_level",
@@ -226,8 +227,7 @@ class Committer:
         #: The next job of the committer's task, and the signal for it.
         self._job: Callable[[], Awaitable[None]] | None = None
         self._wake = Signal()
-        self._paused = self._stopping = False
-        self._sealed = False
+        self._paused = self._stopping = self._sealed = False
         #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
         self._window_checked_ms = self._window_check_ms = 0
@@ -236,6 +236,7 @@ class Committer:
         #: Positions and offsets below these are committed and may be delivered (I6, I11).
         self.end_position = log.next_position
         self.end_offset = log.next_offset
+        self.early_ack_lsn = 0  #: The end of the last record acknowledged with `acks=leader`.
         #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
 
@@ -709,6 +710,7 @@ class Committer:
         if self._replication is not None:
             self._replication.synced()
             if Acks.LEADER in map(_acks_of, cycle.proposals):
+                self.early_ack_lsn = self._log.end_lsn
                 in_group = cycle.take()
                 cycle.proposals += [
                     proposal for proposal in in_group if proposal.acks != Acks.LEADER
