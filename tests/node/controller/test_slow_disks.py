@@ -60,3 +60,10 @@ def test_failures_of_all_nodes_delay_none():
     for node in "abc" * 5:
         history.add(node, 0)
     assert not history.delays_s("abc", 0)
+
+
+def test_the_nodes_of_a_machine_have_one_disk():
+    machine_of = {"a1": "a", "a2": "a", "a3": "a"}
+    slow_a = report(SlowDisks(1.5, lambda: machine_of), 0, 4, a1=3000, a2=3000, a3=3000, b=1, c=1)
+    assert slow_a == set(machine_of)
+    assert not report(SlowDisks(1.5, lambda: machine_of), 0, 4, a1=1, a2=1, a3=1, b=3000, c=3000)

@@ -2,7 +2,8 @@
 
 Logs are lists of (epoch, number). Messages are delivered or lost instantly, and synced records
 survive power cuts. The rules come from the product (`quorum.py`, `epochs.py`), and each can be
-disabled to show that it is needed.
+disabled to show that it is needed. Nodes may share machines, and some may run 0.6.0, which counts
+only nodes.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from chronosdb.node.controller.election_rules import ReplicaPosition, winner
 from chronosdb.node.partition.views.epochs import EpochHistory, Extent, common_prefix_end
 from chronosdb.node.replication.quorum import grown, quorum, shrunk, watermark
+from chronosdb.raft.machine.by_machine import SEPARATE, by_machine, machine_count
 from chronosdb.testing.random_source import Random
 
 Entry = tuple[int, int]
@@ -29,10 +32,20 @@ RULES: Final = (
     "a follower cuts back what its leader does not have",
     "an election leaves the ISR as it was",
 )
+#: The rules that matter only if nodes share machines.
+MACHINE_RULES: Final = (
+    "a commit needs a majority of the machines",
+    "a commit needs a majority of the nodes too",
+    "the ISR keeps two machines",
+)
 
 
 class Lost(AssertionError):
     """A record that was committed is not in the log of a later leader."""
+
+
+class OnOneDisk(AssertionError):
+    """A record was committed although the loss of one machine would lose it."""
 
 
 @dataclass
@@ -58,7 +71,7 @@ class Model:
     """A partition's replicas and metadata, driven by random steps."""
 
     def __init__(self, names: str, random: Random, *, broken: str = "") -> None:
-        assert broken in {"", *RULES}
+        assert broken in {"", *RULES, *MACHINE_RULES}
         self.random = random
         self.broken = broken
         self.nodes = {name: Node(name) for name in names}
@@ -75,7 +88,7 @@ class Model:
         self.restless = random.random() < 0.3
 
     def keeps(self, rule: str) -> bool:
-        assert rule in RULES
+        assert rule in {*RULES, *MACHINE_RULES}
         return rule != self.broken
 
     def step(self) -> None:
@@ -99,14 +112,19 @@ class Model:
             self._see(self.nodes[name], epoch)
         if len(heard) < needed:
             return
-        winner = self.random.choice(heard)
-        if self.keeps("the longest log of the newest epoch wins"):
-            winner = max(heard, key=lambda name: self._position(self.nodes[name]))
+        if (elected := self._winner(heard)) is None:
+            return
         self.epoch = epoch
         self.version += 1
         if not self.keeps("an election leaves the ISR as it was"):
             self.isr = tuple(heard)
-        self._lead(self.nodes[winner])
+        self._lead(self.nodes[elected])
+
+    def _winner(self, heard: list[str]) -> str | None:
+        anyone = self.random.choice(heard)
+        if not self.keeps("the longest log of the newest epoch wins"):
+            return anyone
+        return max(heard, key=lambda name: self._position(self.nodes[name]))
 
     def decide(self) -> None:
         """Apply a pending ISR proposal, unless it is stale."""
@@ -159,13 +177,25 @@ class Model:
             isrs.append(node.proposed)
         elif node.proposed:
             isrs = [node.proposed]
-        reached = watermark(isrs, node.matches, node.name)
+        reached = self._watermark(node, isrs)
         own = self.keeps("a leader counts only with a record of its own epoch")
         if reached > node.high and (reached > node.begin or not own):
             for entry in node.log[node.high : reached]:
                 if entry not in self.committed:
-                    self.committed.append(entry)
+                    self._commit(entry)
             node.high = reached
+
+    def _watermark(self, node: Node, isrs: list[tuple[str, ...]]) -> int:
+        return watermark(isrs, node.matches, node.name)
+
+    def _commit(self, entry: Entry) -> None:
+        self.committed.append(entry)
+
+    def _shrunk(self, node: Node, out: str, matches: dict[str, int], high: int) -> tuple[str, ...]:
+        return shrunk(node.isr, [out], matches, high, 1)
+
+    def _grown(self, node: Node, matches: dict[str, int], high: int) -> tuple[str, ...]:
+        return grown(node.isr, self.names, self.names, matches, high)
 
     def propose(self) -> None:
         for node in self._leaders():
@@ -184,11 +214,11 @@ class Model:
                     "no replica leaves the ISR unless the rest has what is committed"
                 ):
                     matches = dict.fromkeys(self.names, len(node.log))
-                wanted = shrunk(node.isr, [self.random.choice(others)], matches, high, 1)
+                wanted = self._shrunk(node, self.random.choice(others), matches, high)
             else:
                 if not self.keeps("no replica joins the ISR before it has what is committed"):
                     matches = dict.fromkeys(self.names, len(node.log))
-                wanted = grown(node.isr, self.names, self.names, matches, high)
+                wanted = self._grown(node, matches, high)
             wanted = node.proposed or wanted
             if wanted != node.isr:
                 node.proposed = wanted
@@ -243,6 +273,52 @@ class Model:
         return [node for node in self.nodes.values() if node.epoch]
 
 
+class MachineModel(Model):
+    """Replicas with `min_insync` 2. Those whose names differ only in case share a machine.
+
+    The nodes in `older` count only nodes, as leaders and as the controller.
+    """
+
+    def __init__(self, names: str, random: Random, older: str, *, broken: str = "") -> None:
+        super().__init__(names, random, broken=broken)
+        self.machine_of = {name: name.lower() for name in names}
+        self.older = older
+
+    def _known_to(self, name: str):
+        return SEPARATE if name in self.older else self.machine_of
+
+    def _winner(self, heard: list[str]) -> str | None:
+        positions = {name: ReplicaPosition(*self._position(self.nodes[name])) for name in heard}
+        controller = self.random.choice(self.names)
+        fit = [name for name in heard if self.random.random() < 0.8]
+        return winner(self.isr, positions, fit, self._known_to(controller))
+
+    def _watermark(self, node: Node, isrs: list[tuple[str, ...]]) -> int:
+        if not self.keeps("a commit needs a majority of the machines"):
+            return watermark(isrs, node.matches, node.name)
+        if not self.keeps("a commit needs a majority of the nodes too"):
+            machines = by_machine(node.matches, self.machine_of)
+            ends = {one: max(map(node.matches.get, names)) for one, names in machines.items()}
+            reduced = [list(by_machine(isr, self.machine_of)) for isr in isrs]
+            return min(node.synced, watermark(reduced, ends, self.machine_of[node.name]))
+        return watermark(isrs, node.matches, node.name, self._known_to(node.name))
+
+    def _commit(self, entry: Entry) -> None:
+        super()._commit(entry)
+        holders = [name for name, node in self.nodes.items() if entry in node.log[: node.synced]]
+        if not self.older and machine_count(holders, self.machine_of) < 2:
+            raise OnOneDisk(f"only {holders} have {entry}")
+
+    def _shrunk(self, node: Node, out: str, matches: dict[str, int], high: int) -> tuple[str, ...]:
+        known = self._known_to(node.name)
+        fewest = 2 if self.keeps("the ISR keeps two machines") else 1
+        return shrunk(node.isr, [out], matches, high, 2, machine_of=known, min_machines=fewest)
+
+    def _grown(self, node: Node, matches: dict[str, int], high: int) -> tuple[str, ...]:
+        known = self._known_to(node.name)
+        return grown(node.isr, self.names, self.names, matches, high, machine_of=known)
+
+
 def _extent(log: list[Entry]) -> Extent:
     history = EpochHistory()
     for lsn, (epoch, _) in enumerate(log):
@@ -255,6 +331,18 @@ def run(seed: int, steps: int, *, broken: str = "") -> Model:
     """Run a seeded model for `steps` steps. Raises Lost."""
     random = Random(seed)
     model = Model(random.choice(["ab", "abc", "abc", "abcd", "abcde"]), random, broken=broken)
+    model.elect()
+    for _ in range(steps):
+        model.step()
+    return model
+
+
+def run_on_machines(seed: int, steps: int, *, broken: str = "") -> Model:
+    """Run a seeded model whose nodes share machines. Raises Lost or OnOneDisk."""
+    random = Random(seed)
+    names = random.choice(["aAb", "aAbc", "aAbc", "aAbBc", "aAbBcC"])
+    older = "".join(name for name in names if seed % 2 and random.random() < 0.5)
+    model = MachineModel(names, random, older, broken=broken)
     model.elect()
     for _ in range(steps):
         model.step()

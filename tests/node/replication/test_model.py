@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from tests.node.replication.model import RULES, Lost, run
+from tests.node.replication.model import MACHINE_RULES, RULES, Lost, OnOneDisk, run, run_on_machines
 
 _STEPS = 60
 
@@ -41,3 +41,14 @@ def test_every_rule_is_needed(rule: str) -> None:
 def _live(rule: str, first: int) -> None:
     for seed in range(first, first + 20_000):
         run(seed, _STEPS, broken=rule)
+
+
+def test_a_commit_is_on_two_machines_and_is_safe_beside_older_nodes() -> None:
+    lives = [run_on_machines(seed, _STEPS) for seed in range(400)]
+    assert sum(len(model.committed) for model in lives) > 400
+
+
+@pytest.mark.parametrize("rule", MACHINE_RULES)
+def test_every_rule_about_machines_is_needed(rule: str) -> None:
+    with pytest.raises((Lost, OnOneDisk)):
+        [run_on_machines(seed, _STEPS, broken=rule) for seed in range(400)]

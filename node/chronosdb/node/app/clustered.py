@@ -202,6 +202,10 @@ class ClusterMode:
         )
         return cls(env, config, cluster, opener, directory)
 
+    @property
+    def is_standalone(self) -> bool:
+        return self._cluster.of_workers
+
     def administration(self) -> Administration:
         of_workers = self._cluster.of_workers
         overview = Overview(
@@ -456,7 +460,8 @@ class ClusterMode:
         topic = await self._proposer.propose(
             identity.topic, identity.topic_id, index, base.version, isr
         )
-        return None if topic is None else assignment_of(topic, index)
+        machine_of = self.metadata.view.machine_of()
+        return None if topic is None else assignment_of(topic, index, machine_of)
 
 
 def _rollback_guard(

@@ -22,6 +22,14 @@ class NodeMode(Protocol):
     """The components and lifecycle steps that differ between standalone and clustered nodes."""
 
     @property
+    def is_standalone(self) -> bool:
+        """Whether this is a machine outside any cluster, or one of its workers.
+
+        No other machine can then take over from it.
+        """
+        ...
+
+    @property
     def metadata(self) -> Metadata:
         """The store of topic, group and node metadata."""
         ...

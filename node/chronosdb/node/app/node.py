@@ -478,7 +478,7 @@ class Node:
             puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
-            splits=Splits(metadata, broker, fanout),
+            splits=Splits(metadata, broker, fanout, is_one_machine=mode.is_standalone),
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),

@@ -40,6 +40,7 @@ class StandaloneMode:
         opener: PartitionOpener,
         directory: str,
     ) -> None:
+        self.is_standalone = True
         self._node_id = identity.node_id
         self.cluster_id = identity.cluster_id
         data_dir = DataDir(config.data_dir)

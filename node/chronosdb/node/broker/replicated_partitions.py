@@ -29,6 +29,7 @@ from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
+from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, machine_count
 from chronosdb.wal import Log
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 
@@ -84,6 +85,7 @@ class ReplicatedPartitions(PartitionManager):
         #: Topics by id, and node addresses, as of the last reconciliation.
         self._topics: dict[int, TopicInfo] = {}
         self._addresses: dict[str, str] = {}
+        self._machine_of = SEPARATE
         self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._nursery: trio.Nursery | None = None
         #: Set and replaced whenever a replica has been reconciled.
@@ -228,11 +230,14 @@ class ReplicatedPartitions(PartitionManager):
         topics = {info.id: info for info in view.topics.values()}
         addresses = {name: node.address for name, node in view.nodes.items()}
         moved = addresses != self._addresses
+        machine_of = view.machine_of()
+        is_regrouped = machine_of != self._machine_of
+        self._machine_of = machine_of
         leaders_changed = set()
         for info in topics.values():
             before = self._topics.get(info.id)
-            if before is not info:
-                self._reconcile_topic(info, before)
+            if is_regrouped or before is not info:
+                self._reconcile_topic(info, before, in_full=is_regrouped)
             if moved or before is None or _leadership(before) != _leadership(info):
                 leaders_changed.add(info.name)
         for state in [state for (of, _), state in self._states.items() if of not in topics]:
@@ -243,10 +248,10 @@ class ReplicatedPartitions(PartitionManager):
         if leaders_changed:
             self.hooks.on_leaders_changed(frozenset(leaders_changed))
 
-    def _reconcile_topic(self, info: TopicInfo, before: TopicInfo | None) -> None:
+    def _reconcile_topic(self, info: TopicInfo, before: TopicInfo | None, *, in_full: bool) -> None:
         """Start updating this node's replicas of one topic to match the topic's metadata.
 
-        To save work, no task is started for a partition whose metadata is unchanged.
+        To save work, a partition whose metadata is unchanged is skipped, unless `in_full` is set.
         """
         for index in range(info.partitions):
             key = info.id, index
@@ -260,7 +265,7 @@ class ReplicatedPartitions(PartitionManager):
                     before is None or before.settings is not info.settings
                 ):
                     self._opener.reconfigure(state.plan, info)
-                if before is None or _is_changed(before, info, index):
+                if in_full or before is None or _is_changed(before, info, index):
                     self._reconcile_replica(state)
 
     def _reconcile_replica(self, state: _ReplicaState) -> None:
@@ -269,9 +274,7 @@ class ReplicatedPartitions(PartitionManager):
         if state.busy:
             return
         if state.held and state.desired is not None:
-            self._replica_manager.assign(
-                state.identity, assignment_of(state.desired, state.identity.partition)
-            )
+            self._replica_manager.assign(state.identity, self._assignment(state, state.desired))
         elif not state.is_reconciled:
             state.busy = True
             self._nursery.start_soon(self._open_or_drop, state)
@@ -291,9 +294,7 @@ class ReplicatedPartitions(PartitionManager):
         elif state.desired is None:
             del self._states[state.identity.topic_id, state.identity.partition]
         else:  # The assignment may have changed while the replica was opening.
-            self._replica_manager.assign(
-                state.identity, assignment_of(state.desired, state.identity.partition)
-            )
+            self._replica_manager.assign(state.identity, self._assignment(state, state.desired))
         self._reconciled.set()
         self._reconciled = trio.Event()
 
@@ -302,22 +303,28 @@ class ReplicatedPartitions(PartitionManager):
         if info is None or self._stopping.is_set():
             return  # The replica became unnecessary while it waited for the limiter.
         await self.hooks.before_open(state.identity)
-        assignment = assignment_of(info, state.identity.partition)
+        assignment = self._assignment(state, info)
         state.plan = self._opener.opening(state.identity, info)
         await self._replica_manager.hold(state.identity, assignment, state.plan)
         state.held = True
 
+    def _assignment(self, state: _ReplicaState, info: TopicInfo) -> Assignment:
+        return assignment_of(info, state.identity.partition, self._machine_of)
 
-def assignment_of(info: TopicInfo, partition: int) -> Assignment:
+
+def assignment_of(info: TopicInfo, partition: int, machine_of: MachineOf) -> Assignment:
     """Return a partition's leader, epoch and replica sets from the topic's metadata."""
+    replicas = info.replicas[partition]
+    is_shared = machine_count(replicas, machine_of) < len(replicas)
     return Assignment(
         info.leaders[partition],
         info.epochs[partition],
-        info.replicas[partition],
+        replicas,
         info.isrs[partition],
         info.versions[partition],
-        info.leaving(partition),
+        info.leaving(partition, machine_of),
         info.settings.get("min_insync") or default_min_insync(info.settings.get("replication", 1)),
+        machine_of if is_shared else SEPARATE,
     )
 
 

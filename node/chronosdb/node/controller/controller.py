@@ -49,6 +49,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import NodeState, SetNodeState
+from chronosdb.raft.machine.by_machine import MachineOf
 
 logger = logging.getLogger(__name__)
 
@@ -110,7 +111,7 @@ class Controller:
         self._metadata = metadata
         self._options = options
         self._detector = FailureDetector(options.fence_s, trio.current_time())
-        self._disks = SlowDisks(options.fence_s)
+        self._disks = SlowDisks(options.fence_s, self._machine_of)
         self._history = FailureHistory(options.settled_ms / 1000)
         #: When each node's disk last recovered.
         self._recovered_s: dict[str, float] = {}
@@ -359,11 +360,15 @@ class Controller:
         self._held_s = held_s | dict.fromkeys((leadership.key for leadership in due), now_s)
         return due
 
+    def _machine_of(self) -> MachineOf:
+        return self._metadata.view.machine_of()
+
     def _check_clocks(self) -> None:
         now_s = trio.current_time()
         before = self._skewed
         readings = self._detector.readings(now_s)
-        found = skewed_clocks(readings, self._options.max_clock_skew_ms, self._suspected_s)
+        max_ms = self._options.max_clock_skew_ms
+        found = skewed_clocks(readings, max_ms, self._suspected_s, self._machine_of())
         self._suspected_s = {node: self._suspected_s.get(node, now_s) for node in found}
         # When this node's own clock steps, the first node to read it appears skewed.
         confirmed_s = now_s - self._options.all_read_s

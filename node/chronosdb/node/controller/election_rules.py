@@ -12,8 +12,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.node.controller.failure_detector import FailureDetector, LeaderEligibility
 from chronosdb.node.replication.messages import Trust
-from chronosdb.node.replication.quorum import quorum
+from chronosdb.node.replication.quorum import meets_every_quorum, quorum
 from chronosdb.raft import NO_LEADER, ClusterView, PartitionChange, TopicInfo
+from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 
 #: (topic id, partition).
 Key: TypeAlias = tuple[int, int]
@@ -35,7 +36,10 @@ class ReplicaPosition(NamedTuple):
 
 
 def winner(
-    isr: Sequence[str], positions: Mapping[str, ReplicaPosition], fit: Sequence[str]
+    isr: Sequence[str],
+    positions: Mapping[str, ReplicaPosition],
+    fit: Sequence[str],
+    machine_of: MachineOf = SEPARATE,
 ) -> str | None:
     """Choose the new leader. Return None if no candidate is sure to have all committed records.
 
@@ -48,18 +52,41 @@ def winner(
     A replica whose disk may have been restored from an old copy is treated as not responding
     (guarantee I18). If this leaves k below 1 although the whole ISR responded, such replicas do
     count. In that case, only the most up-to-date log is safe.
+
+    The nodes of a machine share a disk. They are one witness, and a doubt about one's disk is a
+    doubt about all.
     """
+    positions = _with_shared_doubts(positions, machine_of)
     responded = _logs(isr, positions, Trust.WITNESS)
-    overlap = quorum(len(isr)) - (len(isr) - len(responded))
+    overlap = _overlap(isr, responded, machine_of)
     if overlap < 1 and all(node in positions for node in isr):
         responded = _logs(isr, positions, Trust.UNVERIFIED)
-        overlap = min(1, quorum(len(isr)) - (len(isr) - len(responded)))
+        overlap = min(1, _overlap(isr, responded, machine_of))
     if overlap < 1:
         return None
     least = sorted(responded.values(), reverse=True)[overlap - 1]
     electable = [node for node in fit if node in responded and responded[node] >= least]
     # `max` takes the first of equals.
     return max(electable, key=responded.__getitem__, default=None)
+
+
+def _overlap(isr: Sequence[str], responded: Collection[str], machine_of: MachineOf) -> int:
+    """Return how many of the responders are sure to have all committed records."""
+    if not meets_every_quorum(isr, responded, machine_of):
+        return 0
+    return quorum(len(isr)) - (len(isr) - len(responded))
+
+
+def _with_shared_doubts(
+    positions: Mapping[str, ReplicaPosition], machine_of: MachineOf
+) -> dict[str, ReplicaPosition]:
+    judged = dict(positions)
+    for nodes in by_machine(positions, machine_of).values():
+        if any(positions[node].trust is Trust.UNVERIFIED for node in nodes):
+            for node in nodes:
+                trust = max(positions[node].trust, Trust.UNVERIFIED)
+                judged[node] = positions[node]._replace(trust=trust)
+    return judged
 
 
 def _logs(
@@ -136,13 +163,8 @@ def election_result(
         (node for node in leadership.isr if node in eligibility.electable),
         key=_preference(leadership, eligibility),
     )
-    leader = winner(leadership.isr, positions, fit)
+    leader = winner(leadership.isr, positions, fit, eligibility.machine_of)
     return None if leader is None else leader_change(leadership, leader)
-
-
-def can_elect_among(leadership: PartitionLeadership, nodes: Collection[str]) -> bool:
-    """Return whether the replicas on `nodes` are enough to decide an election; see `winner`."""
-    return sum(node not in nodes for node in leadership.isr) < quorum(len(leadership.isr))
 
 
 def leader_change(leadership: PartitionLeadership, leader: str) -> PartitionChange:

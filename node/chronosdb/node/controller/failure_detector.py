@@ -7,10 +7,12 @@ because it would fire events early or late (guarantee I17).
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from statistics import median_low
 
 from chronosdb.node.controller.messages import ClockReading, Heartbeat
 from chronosdb.raft import ClusterView, NodeInfo, NodeState
+from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,12 +134,15 @@ class FailureDetector:
 
 
 def skewed_clocks(
-    readings: Mapping[str, ClockReading], max_ms: int, before: Collection[str]
+    readings: Mapping[str, ClockReading],
+    max_ms: int,
+    before: Collection[str],
+    machine_of: MachineOf = SEPARATE,
 ) -> dict[str, int]:
     """Find the nodes whose clocks differ from the median clock by more than `max_ms`.
 
-    Returns each such node's difference in ms. With an even number of clocks, any time between the
-    two middle ones counts as the median.
+    Returns each such node's difference in ms. A machine has one clock, however many nodes read it.
+    With an even number of clocks, any time between the two middle ones counts as the median.
 
     `before` lists the nodes that the previous check found. If a measurement is too imprecise to
     decide, the previous result for that node is kept.
@@ -145,7 +150,8 @@ def skewed_clocks(
     ahead = {node: -reading.ahead_ms for node, reading in readings.items()}
     if not ahead:
         return {}
-    times = sorted(ahead.values())
+    machines = by_machine(ahead, machine_of).values()
+    times = sorted(median_low(ahead[node] for node in nodes) for nodes in machines)
     low, high = times[(len(times) - 1) // 2], times[len(times) // 2]
     off = {node: ms - min(max(ms, low), high) for node, ms in ahead.items()}
     return {
@@ -173,6 +179,7 @@ class LeaderEligibility:
     slow: frozenset[str] = frozenset()
     #: Nodes that keep failing, and have not been well for long enough.
     unsteady: frozenset[str] = frozenset()
+    machine_of: MachineOf = field(default_factory=dict)
 
     @property
     def preferred(self) -> frozenset[str]:
@@ -222,6 +229,7 @@ def assess_eligibility(
         found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in reporting),
         slow=slow,
         unsteady=unsteady,
+        machine_of=view.machine_of(),
     )
 
 

@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.replication.quorum import default_min_insync, quorum
+from chronosdb.node.replication.quorum import default_min_insync, meets_every_quorum, quorum
 from chronosdb.raft import TopicInfo
+from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import Sites
 
 
@@ -75,32 +76,55 @@ def outages(
     as lost already.
     """
     # Many partitions have the same replicas, and are judged together.
-    alike = defaultdict[tuple[frozenset[str], int], Counter[str]](Counter)
+    alike = defaultdict[_Quorum, Counter[str]](Counter)
     for topic, isr in partitions:
-        alike[frozenset(isr), _replicas_needed(topic, len(isr))][topic.name] += 1
+        alike[_Quorum.of(topic, isr)][topic.name] += 1
+    machine_of = {node: site.machine for node, site in sites.items()}
+    working = [
+        (needs, running, topics)
+        for needs, topics in alike.items()
+        if needs.is_met(running := needs.isr.difference(down), machine_of)
+    ]
     running_voters = set(voters).difference(down)
     found = []
     for domain in domains(sites):
         stops_metadata = _falls_short(running_voters, domain, quorum(len(voters)))
         stopped = Counter[str]()
-        for (replicas, needed), topics in alike.items():
-            if _falls_short(replicas.difference(down), domain, needed):
+        for needs, running, topics in working:
+            left = running - domain.nodes
+            if left != running and not needs.is_met(left, machine_of):
                 stopped += topics
         if stops_metadata or stopped:
             found.append(Outage(domain, stops_metadata, stopped))
     return found
 
 
-def _replicas_needed(topic: TopicInfo, in_sync: int) -> int:
-    """Return how many of a partition's `in_sync` replicas must run for it to accept publishes."""
-    min_insync = topic.settings.get("min_insync") or default_min_insync(
-        topic.settings.get("replication", 1)
-    )
-    for_election = in_sync - quorum(in_sync) + 1
-    # The leader can drop the missing replicas from the ISR, down to `min_insync`.
-    smallest_isr = min(in_sync, min_insync)
-    for_commit = smallest_isr if topic.settings.get("acks") == Acks.ALL else quorum(smallest_isr)
-    return max(for_election, for_commit)
+class _Quorum(NamedTuple):
+    """What a partition needs in order to accept publishes."""
+
+    isr: frozenset[str]
+    min_insync: int
+    needs_all: bool
+
+    @classmethod
+    def of(cls, topic: TopicInfo, isr: Sequence[str]) -> _Quorum:
+        settings = topic.settings
+        least = settings.get("min_insync") or default_min_insync(settings.get("replication", 1))
+        return cls(frozenset(isr), least, settings.get("acks") == Acks.ALL)
+
+    def is_met(self, running: Collection[str], machine_of: MachineOf) -> bool:
+        """Tell whether the replicas that are `running` can elect a leader and commit."""
+        machines_needed = self._for_commit(machine_count(self.isr, machine_of))
+        return (
+            meets_every_quorum(self.isr, running, machine_of)
+            and len(running) >= self._for_commit(len(self.isr))
+            and machine_count(running, machine_of) >= machines_needed
+        )
+
+    def _for_commit(self, in_sync: int) -> int:
+        # The leader can drop the missing replicas from the ISR, down to `min_insync`.
+        smallest_isr = min(in_sync, self.min_insync)
+        return smallest_isr if self.needs_all else quorum(smallest_isr)
 
 
 def _falls_short(running: Collection[str], domain: Domain, needed: int) -> bool:

@@ -10,12 +10,13 @@ import trio
 
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import alter, plan
-from chronosdb.node.controller.election_rules import Key, PartitionLeadership, can_elect_among
+from chronosdb.node.controller.election_rules import Key, PartitionLeadership
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.voters import next_change
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.replication.quorum import meets_every_quorum
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import ClusterView, Move, NodeState
 from chronosdb.wire.errors import ChronosError
@@ -132,7 +133,11 @@ class Reassigner:
             urgent.setdefault(leadership.key, leadership)
         # A slow leader steps down before the election, which must therefore succeed without it.
         well = eligibility.electable - eligibility.slow
-        soon = [one for one in urgent.values() if one.leader in well or can_elect_among(one, well)]
+        soon = [
+            one
+            for one in urgent.values()
+            if one.leader in well or meets_every_quorum(one.isr, well, eligibility.machine_of)
+        ]
         returns = reassignment_plan.leaders_to_return(view, eligibility, settled)
         returns.sort(key=self._transfers.is_backing_off)
         pace = max(1, round(self._options.returns_per_s * _ROUND_S))

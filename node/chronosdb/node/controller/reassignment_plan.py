@@ -4,7 +4,8 @@ Targets are stored in the metadata, so a new controller can continue. Targets re
 node or a changed replication factor are recomputed until they are reached.
 
 New replicas are added first. Once the whole target is in sync, the leader removes the old replicas
-from the ISR, and then they are dropped. A move therefore never reduces redundancy.
+from the ISR, and then they are dropped. A move therefore never reduces redundancy. A replica that
+moves within a machine leaves the ISR as soon as its own successor is in sync.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final
 
 from chronosdb.node.controller.election_rules import PartitionLeadership, leadership_of
 from chronosdb.node.controller.failure_detector import LeaderEligibility
-from chronosdb.node.replication.quorum import quorum
+from chronosdb.node.replication.quorum import meets_every_quorum
 from chronosdb.raft import NO_LEADER, ClusterView, Move, NodeState, PartitionChange, TopicInfo
 from chronosdb.raft.machine.balance import Wanted, balanced, spread_test
 from chronosdb.raft.machine.placement import extended, place
@@ -235,6 +236,7 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
     """
     sites = {name: site for name, site in live_sites(view.nodes).items() if name != node}
     given_up = {node, *(n.node for n in view.nodes.values() if n.state is NodeState.LOST)}
+    machine_of = view.machine_of()
     moves = []
     losses = []
     for one in _places(view):
@@ -244,7 +246,7 @@ def evacuated(view: ClusterView, node: str) -> tuple[list[Move], list[PartitionC
         # Prefer existing replicas, even on nodes that are down. The newest has the least data and
         # is last.
         successors = tuple(other for other in one.replicas if other not in given_up)
-        if len(one.isr) - len(left) < quorum(len(one.isr)):
+        if meets_every_quorum(one.isr, left, machine_of):
             moves.append(one.to(_without(one, given_up, sites)))
         elif left:
             # An election finds the best remaining log.
@@ -290,7 +292,9 @@ def next_steps(view: ClusterView, eligibility: LeaderEligibility, in_flight_max:
             changes.append(change)
             if len(change.replicas) > len(topic.replicas[p]):
                 room -= 1
-        elif set(topic.target(p)) <= set(topic.isrs[p]):
+        elif set(topic.target(p)) <= set(topic.isrs[p]) or (
+            topic.leaders[p] in topic.superseded(p, eligibility.machine_of)
+        ):
             transfers += _prepare_transfer(topic, p, eligibility)
     return Steps(tuple(changes), tuple(transfers))
 
@@ -330,7 +334,7 @@ def _prepare_transfer(
     if topic.leaders[p] in {NO_LEADER, *topic.target(p)}:
         return
     for successor in topic.target(p):
-        if successor in eligibility.assignable:
+        if successor in eligibility.assignable and successor in topic.isrs[p]:
             yield leadership_of(topic, p, wanted=successor)
 
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
+from statistics import median_high
 from typing import Final
 
 import trio
 
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.raft.machine.by_machine import MachineOf, by_machine
 
 #: A disk becomes slow at this delay, if that is also this many times the median of its peers'.
 _SLOW_MS: Final = 250
@@ -30,8 +32,9 @@ _PROBE_INTERVAL_S: Final = 0.25
 class SlowDisks:
     """Compares the disk delays in heartbeats (no I/O). A report is valid for `valid_s`."""
 
-    def __init__(self, valid_s: float) -> None:
+    def __init__(self, valid_s: float, machine_of: Callable[[], MachineOf] = dict) -> None:
         self._valid_s = valid_s
+        self._machine_of = machine_of
         #: Each node's last delay, and when it arrived.
         self._reports: dict[str, tuple[int | None, float]] = {}
         self._slow: set[str] = set()
@@ -69,13 +72,21 @@ class SlowDisks:
         return True
 
     def _peers_ms(self, node: str, now_s: float) -> float:
-        """Return the median delay of the other nodes. A disk that was not measured may be slow."""
-        delays_ms = sorted(
-            inf if disk_ms is None else disk_ms
+        """Return the median delay of the other machines' disks.
+
+        An unmeasured disk counts as slow, so that it cannot make another look slow.
+        """
+        delays_ms = {
+            peer: inf if disk_ms is None else disk_ms
             for peer, (disk_ms, _) in self._reports.items()
-            if peer != node and self._is_current(peer, now_s)
-        )
-        return delays_ms[len(delays_ms) // 2] if delays_ms else inf
+            if self._is_current(peer, now_s)
+        }
+        machines_ms = [
+            median_high(delays_ms[peer] for peer in peers)
+            for peers in by_machine(delays_ms, self._machine_of()).values()
+            if node not in peers
+        ]
+        return median_high(machines_ms) if machines_ms else inf
 
     def _is_current(self, node: str, now_s: float) -> bool:
         return now_s - self._reports[node][1] <= self._valid_s

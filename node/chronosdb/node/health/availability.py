@@ -17,6 +17,7 @@ from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
+from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.problems import NOTICE, ProblemKind
@@ -55,6 +56,7 @@ async def survey_partitions(
         for name, node in view.nodes.items()
         if name in running and node.state in {NodeState.ALIVE, NodeState.DRAINING}
     }
+    machine_of = view.machine_of()
     unserved = {(name, *one) for name, reading in readings.items() for one in reading.unserved}
     for topic in view.topics.values():
         affected: dict[ProblemKind, list[int]] = {}
@@ -65,7 +67,9 @@ async def survey_partitions(
             survey.led[leader] += 1
             survey.replicas.update(topic.replicas[index])
             served = leader in running and (leader, topic.id, index) not in unserved
-            for kind in _faults(topic, index, up, served=served, expect_replicas=expect_replicas):
+            for kind in _faults(
+                topic, index, up, machine_of, served=served, expect_replicas=expect_replicas
+            ):
                 survey.affected[kind] += 1
                 affected.setdefault(kind, []).append(index)
             await pacer.step()
@@ -74,19 +78,29 @@ async def survey_partitions(
 
 
 def _faults(
-    topic: TopicInfo, index: int, up: set[str], *, served: bool, expect_replicas: bool
+    topic: TopicInfo,
+    index: int,
+    up: set[str],
+    machine_of: MachineOf,
+    *,
+    served: bool,
+    expect_replicas: bool,
 ) -> Iterator[ProblemKind]:
     isr = topic.isrs[index]
-    in_sync = len(up.intersection(isr))
+    running = up.intersection(isr)
+    in_sync = len(running)
+    machines = machine_count(running, machine_of)
+    bound_for = topic.target(index) or topic.replicas[index]
     wanted = len(topic.target(index)) or max(
         len(topic.replicas[index]), topic.settings.get("replication", 1)
     )
     min_insync = topic.settings.get("min_insync") or default_min_insync(wanted)
+    machines_needed = min(quorum(machine_count(isr, machine_of)), min_insync)
     if not served:
         yield ProblemKind.NO_LEADER
-    elif in_sync < min(quorum(len(isr)), min_insync):
+    elif in_sync < min(quorum(len(isr)), min_insync) or machines < machines_needed:
         yield ProblemKind.NO_QUORUM
-    if in_sync < wanted:
+    if in_sync < wanted or machines < machine_count(bound_for, machine_of):
         yield ProblemKind.UNDER_REPLICATED
     if expect_replicas and wanted == 1:
         yield ProblemKind.SINGLE_REPLICA

@@ -30,6 +30,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 from chronosdb.raft import NodeState as State
+from chronosdb.raft.machine.by_machine import MachineOf
 from chronosdb.raft.machine.sites import count_machines, sites_of
 from chronosdb.sched import TZDATA_RELEASE
 from chronosdb.wire import messages as m
@@ -121,7 +122,10 @@ class Overview:
             info = view.topics.get(topic)
             if info is None:
                 raise NotFound(f"there is no topic {topic!r}")
-            partitions = [_partition(info, p, reports.lags) for p in range(info.partitions)]
+            machine_of = view.machine_of()
+            partitions = [
+                _partition(info, p, reports.lags, machine_of) for p in range(info.partitions)
+            ]
         return await self._cluster(view, reports), partitions
 
     async def _collect(self, topic: str | None) -> _Reports:
@@ -229,9 +233,9 @@ def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int)
 
 
 def _partition(
-    info: TopicInfo, partition: int, lags: Mapping[tuple[int, str], int]
+    info: TopicInfo, partition: int, lags: Mapping[tuple[int, str], int], machine_of: MachineOf
 ) -> m.PartitionState:
-    leaving = info.leaving(partition)
+    leaving = info.leaving(partition, machine_of)
     copies = [
         m.CopyState(
             node,

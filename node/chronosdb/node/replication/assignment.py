@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.raft.machine.by_machine import MachineOf
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +28,8 @@ class Assignment:
     #: The ISR never shrinks below this size. It can be smaller while new replicas catch up, and
     #: publishing continues meanwhile.
     min_insync: int = 1
+    #: The machines of the replicas. Empty if each has its own, which keeps usual commits cheap.
+    machine_of: MachineOf = field(default_factory=dict)
 
 
 #: Proposes a new ISR, given the partition and its current assignment, and returns the resulting

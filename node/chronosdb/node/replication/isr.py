@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.assignment import Assignment, Propose
-from chronosdb.node.replication.quorum import grown, shrunk
+from chronosdb.node.replication.quorum import fewest_machines, grown, shrunk
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.signal import Signal
 
@@ -187,16 +187,26 @@ class IsrTracker:
             if now_s - since_s > self._lag_max_s and node in assignment.isr and node not in leaving
         ]
         out = [*leaving, *lagging]
+        machine_of = assignment.machine_of
+        staying = [n for n in assignment.replicas if n not in assignment.leaving]
         smaller = shrunk(
-            assignment.isr, out, self.synced, self.high_watermark, assignment.min_insync
+            assignment.isr,
+            out,
+            self.synced,
+            self.high_watermark,
+            assignment.min_insync,
+            machine_of=machine_of,
+            min_machines=fewest_machines(assignment.min_insync, staying, machine_of),
         )
         if smaller != assignment.isr:
             return smaller
-        caught_up = [
-            n for n in assignment.replicas if n not in assignment.leaving and self.streams(n)
-        ]
         return grown(
-            assignment.isr, assignment.replicas, caught_up, self.synced, self.high_watermark
+            assignment.isr,
+            assignment.replicas,
+            [n for n in staying if self.streams(n)],
+            self.synced,
+            self.high_watermark,
+            machine_of=machine_of,
         )
 
     async def _try(self, wanted: tuple[str, ...]) -> None:

@@ -424,7 +424,8 @@ class Leadership(Replication, LeaderEpoch):
         """Advance the high watermark to the LSN that a quorum of the ISR has synced."""
         if self._error is not None or self._epoch_end_lsn is None:
             return
-        lsn = quorum.watermark(self._isr.isrs, self._isr.synced, self._context.me)
+        isr = self._isr
+        lsn = quorum.watermark(isr.isrs, isr.synced, self._context.me, isr.assignment.machine_of)
         # Records of earlier epochs commit only together with one of this epoch. Until then, a log
         # that ends in a newer epoch than theirs could still win an election.
         if lsn >= self._epoch_end_lsn and lsn > self.high_watermark:
@@ -463,7 +464,8 @@ class Leadership(Replication, LeaderEpoch):
                 self._senders[node] = self._context.sender(node)
                 self._senders[node].add(self._followers[node])
         others = [n for n in assignment.replicas if n in assignment.isr and n in self._followers]
-        if len(others) == len(assignment.isr) - 1 == 2:
+        # If replicas share a machine, the quorum may need a particular follower.
+        if len(others) == len(assignment.isr) - 1 == 2 and not assignment.machine_of:
             self._preference = others[0], others[1]
 
 

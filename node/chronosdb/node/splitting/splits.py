@@ -61,7 +61,10 @@ class _Attempt:
 class Splits:
     """The splits of all topics."""
 
-    def __init__(self, metadata: Metadata, broker: Broker, fanout: Fanout) -> None:
+    def __init__(
+        self, metadata: Metadata, broker: Broker, fanout: Fanout, *, is_one_machine: bool
+    ) -> None:
+        self._is_one_machine = is_one_machine
         self._metadata = metadata
         self._broker = broker
         self._fanout = fanout
@@ -144,7 +147,13 @@ class Splits:
         request = SurveySplit(topic.name, version, seal)
         responses = await self._fanout.request_all(request, SplitSurvey, within_ms=_SURVEY_MS)
         answers = {node: one for node, one in responses.items() if isinstance(one, SplitSurvey)}
-        return Survey(topic, answers, standalone=self._fanout.standalone)
+        # The workers of a standalone node record no machine. The first one stands for it.
+        machine_of = (
+            dict.fromkeys(answers, min(answers, default=""))
+            if self._is_one_machine
+            else self._metadata.view.machine_of()
+        )
+        return Survey(topic, answers, machine_of, standalone=self._fanout.standalone)
 
     def _obstacle(self, survey: Survey, split: Split) -> str:
         if split.phase is SplitPhase.COPYING:

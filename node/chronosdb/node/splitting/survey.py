@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Final, final
 
 from chronosdb.node.peers.split_messages import CopyReport, LeaderReport, SplitSurvey
-from chronosdb.node.replication.quorum import default_min_insync
+from chronosdb.node.replication.quorum import default_min_insync, fewest_machines
 from chronosdb.raft import NO_LEADER, ClusterView, CommitSplit, TopicInfo
+from chronosdb.raft.machine.by_machine import MachineOf, by_machine, machine_count
 from chronosdb.wire.units import format_bytes
 
 #: A copy that lacks no more than this is complete within a moment of the last write.
@@ -23,8 +24,14 @@ class Survey:
     """
 
     def __init__(
-        self, topic: TopicInfo, responses: Mapping[str, SplitSurvey], *, standalone: bool
+        self,
+        topic: TopicInfo,
+        responses: Mapping[str, SplitSurvey],
+        machine_of: MachineOf,
+        *,
+        standalone: bool,
     ) -> None:
+        self._machine_of = machine_of
         self._topic = topic
         self._responses = responses
         self._is_standalone = standalone
@@ -52,14 +59,17 @@ class Survey:
         return children * (total - missing), children * total
 
     def space_problem(self, target: int) -> str:
-        """Say which node lacks the disk space for a split into `target` partitions, if one does."""
+        """Say which machine lacks the disk space for a split into `target` partitions, if any."""
         children = target // self._topic.partitions - 1
-        for node, one in self._responses.items():
-            needed = children * sum(copy.disk_bytes for copy in one.copies)
-            if needed > one.spare_bytes:
+        for machine, nodes in by_machine(self._responses, self._machine_of).items():
+            reports = [self._responses[node] for node in nodes]
+            needed = children * sum(copy.disk_bytes for one in reports for copy in one.copies)
+            spare = min(one.spare_bytes for one in reports)
+            if needed > spare:
+                who = f"machine {machine}" if nodes[1:] else f"node {nodes[0]}"
                 return (
-                    f"node {node} needs up to {format_bytes(needed)} for the copies, but has"
-                    f" {format_bytes(one.spare_bytes)} beyond its disk reserve; free or add disk"
+                    f"{who} needs up to {format_bytes(needed)} for the copies, but has"
+                    f" {format_bytes(spare)} beyond its disk reserve; free or add disk"
                     " space, or split into fewer partitions"
                 )
         return ""
@@ -82,7 +92,7 @@ class Survey:
             return "replicas of the topic are being moved"
         for index in range(self._topic.partitions):
             copies = [self._copies.get((node, index)) for node in self._running_replicas(index)]
-            if len(copies) < self._copies_needed(index):
+            if not self._has_enough_replicas(index):
                 return f"too few replicas of partition {index} are running and in sync"
             if any(copy is None or copy.missing_bytes > _NEAR_BYTES for copy in copies):
                 return f"partition {index} is being copied"
@@ -122,7 +132,7 @@ class Survey:
             nodes = self._running_replicas(index)
             copies = [self._copies.get((node, index)) for node in nodes]
             is_copied = all(copy is not None and copy.durable_lsn == lsn for copy in copies)
-            if not is_copied or len(nodes) < self._copies_needed(index):
+            if not is_copied or not self._has_enough_replicas(index):
                 return None
             ready.update(nodes)
         lsns, offsets, positions = zip(*ends, strict=True)
@@ -143,8 +153,12 @@ class Survey:
             return list(self._responses)
         return [node for node in self._topic.isrs[index] if node in self._responses]
 
-    def _copies_needed(self, index: int) -> int:
-        """Return the fewest complete copies with which a new partition is as safe as promised."""
+    def _has_enough_replicas(self, index: int) -> bool:
+        """Tell whether the running replicas' copies make a new partition as safe as promised."""
         settings = self._topic.settings
         least = settings.get("min_insync") or default_min_insync(settings.get("replication", 1))
-        return max(1, min(least, len(self._topic.isrs[index])))
+        isr = self._topic.isrs[index]
+        running = self._running_replicas(index)
+        machines = machine_count(running, self._machine_of)
+        is_spread = machines >= fewest_machines(least, isr, self._machine_of)
+        return is_spread and len(running) >= max(1, min(least, len(isr)))

@@ -8,6 +8,7 @@ from enum import StrEnum
 from itertools import takewhile
 from typing import NamedTuple
 
+from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import (
     FORKED_MS_SETTING,
@@ -144,16 +145,34 @@ class TopicInfo:
         """Return a partition's target replicas, or () if it is not being reassigned."""
         return self.targets[partition] if self.targets else ()
 
-    def leaving(self, partition: int) -> tuple[str, ...]:
-        """Return the followers that a partition's reassignment can now remove.
+    def leaving(self, partition: int, machine_of: MachineOf = SEPARATE) -> tuple[str, ...]:
+        """Return the followers that a partition's reassignment can now remove from the ISR.
 
-        The result is empty until all replicas that the partition is moving to are in sync.
+        Until all replicas that the partition is moving to are in sync, those are the `superseded`.
         """
         target = self.target(partition)
-        if not target or not set(target) <= set(self.isrs[partition]):
+        if not target:
             return ()
+        is_copied = set(target) <= set(self.isrs[partition])
+        old = self.replicas[partition] if is_copied else self.superseded(partition, machine_of)
         stay = {self.leaders[partition], *target}
-        return tuple(node for node in self.replicas[partition] if node not in stay)
+        return tuple(node for node in old if node not in stay)
+
+    def superseded(self, partition: int, machine_of: MachineOf) -> tuple[str, ...]:
+        """Return the replicas that are moving within a machine, and whose successors are in sync.
+
+        They add no redundancy, but give their machine a second place in each majority of the ISR.
+        """
+        target = self.target(partition)
+        if not (target and machine_of):
+            return ()
+        arrived = set(target).intersection(self.isrs[partition])
+        return tuple(
+            node
+            for nodes in by_machine(self.replicas[partition], machine_of).values()
+            for node in nodes
+            if node not in target and not arrived.isdisjoint(nodes)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,12 +291,22 @@ class ClusterView:
     #: Keyed by (topic, group).
     webhooks: Mapping[tuple[str, str], WebhookRecord] = field(default_factory=dict, repr=False)
 
+    def machine_of(self) -> MachineOf:
+        """Return the machine of each node that has named one."""
+        return {name: info.machine for name, info in self.nodes.items() if info.machine}
+
     def is_in_sync(self, node: str) -> bool:
-        """Return whether all of a node's replicas are in sync, ignoring leaderless partitions."""
+        """Return whether all of a node's replicas are in sync, ignoring leaderless partitions.
+
+        A machine counts once: a replica that has moved to another of its nodes must have left the
+        ISR instead.
+        """
+        machine_of = self.machine_of()
         return all(
-            node in isr or node not in replicas or leader == NO_LEADER
+            (node in topic.isrs[index]) != (node in topic.superseded(index, machine_of))
             for topic in self.topics.values()
-            for leader, replicas, isr in zip(topic.leaders, topic.replicas, topic.isrs, strict=True)
+            for index, replicas in enumerate(topic.replicas)
+            if node in replicas and topic.leaders[index] != NO_LEADER
         )
 
     @property
