@@ -192,6 +192,13 @@ groups:
           severity: critical
         annotations:
           summary: "A node is down, stalled, or still waiting to start."
+      - alert: ChronosDBMachineDown
+        expr: max without (worker) (chronosdb_worker_up) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "No worker of a machine serves. See the machine's log."
       - alert: ChronosDBFiringOverdue
         expr: chronosdb_firing_overdue_seconds > 1
         for: 1m

@@ -1,6 +1,5 @@
 """Every quorum and every comparison with peers counts machines, and not their nodes (I32)."""
 
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
@@ -10,28 +9,8 @@ from chronosdb.client import Conflict
 from chronosdb.node.controller.election_rules import ReplicaPosition, winner
 from chronosdb.node.replication.messages import Trust
 from chronosdb.raft import Move, PlanMoves
-from tests.support.in_cluster import unstarted_cluster
 from tests.support.soak import soak
-
-MACHINE_OF = {"a1": "a", "a2": "a", "a3": "a"}
-
-
-@asynccontextmanager
-async def uneven(_clock, count=2, **settings):
-    """Run machine `a` with `count` nodes, and `b` and `c` with one each."""
-    own = list(MACHINE_OF)[:count]
-    async with unstarted_cluster(*own, "b", "c", **settings) as nodes:
-        for name in own:
-            nodes[name].settings["machine"] = "a"
-        await nodes.start()
-        await trio.sleep(10)  # The votes spread over the machines.
-        async with nodes.library(timeout_s=60) as db:
-            yield nodes, db
-
-
-async def move(nodes, *target):
-    await nodes["b"].mode.metadata.submit(PlanMoves((Move("t", 0, target),)))
-    await trio.sleep(5)
+from tests.support.uneven import MACHINE_OF, move, uneven
 
 
 def isr(nodes):

@@ -148,4 +148,13 @@ def test_the_further_workers_of_a_machine_join_its_cluster() -> None:
 @pytest.mark.parametrize(("cpus", "workers"), [(1, 1), (12, 12), (256, 64)])
 def test_auto_starts_a_worker_for_each_usable_cpu(monkeypatch, cpus: int, workers: int) -> None:
     monkeypatch.setattr("chronosdb.node.configuration.setting_kinds.usable_cpus", lambda: cpus)
+    monkeypatch.setattr("chronosdb.node.configuration.setting_kinds.memory_limit", lambda: None)
+    assert load("--workers", "auto").workers == workers
+
+
+@pytest.mark.parametrize(("limit_mib", "workers"), [(100, 1), (1024, 4), (65_536, 32)])
+def test_auto_starts_no_more_workers_than_the_memory_holds(monkeypatch, limit_mib, workers) -> None:
+    kinds = "chronosdb.node.configuration.setting_kinds"
+    monkeypatch.setattr(f"{kinds}.usable_cpus", lambda: 32)
+    monkeypatch.setattr(f"{kinds}.memory_limit", lambda: limit_mib << 20)
     assert load("--workers", "auto").workers == workers

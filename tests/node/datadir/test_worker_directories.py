@@ -26,3 +26,8 @@ def test_an_interrupted_deletion_is_finished_and_touches_nothing_else(tmp_path):
         (tmp_path / name).mkdir(parents=True)
     delete_discarded(DISK, str(tmp_path))
     assert DISK.listdir(str(tmp_path)) == ["notes.removed-1", "worker-3"]
+
+
+def test_a_directory_that_the_operator_has_deleted_is_no_error(tmp_path):
+    discard(DISK, str(tmp_path / "worker-2"))
+    assert list(tmp_path.iterdir()) == []

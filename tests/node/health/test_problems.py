@@ -6,6 +6,7 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
+from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.health import overview
 from chronosdb.node.health.alerts import rule_file
 from chronosdb.node.health.availability import metadata_problems
@@ -225,3 +226,10 @@ def test_the_shipped_rules_are_the_generated_ones():
 def test_the_rules_use_only_metrics_that_exist():
     for name in re.findall(r"chronosdb_\w+", rule_file()):
         assert f"| `{name.removesuffix('_bucket')}` |" in read("docs/metrics.md")
+
+
+async def test_nodes_that_advertise_one_address_get_a_notice(clock):
+    async with cluster(clock, advertise=Address("n1", 9000)) as nodes:
+        await trio.sleep(3)
+        notices = {one.kind: one.message for one in (await state(nodes.any)).cluster.notices}
+        assert "nodes n1, n2, n3 are all advertised at n1:9000" in notices["address_shared"]

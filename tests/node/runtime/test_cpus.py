@@ -1,10 +1,10 @@
-"""The CPUs that `--workers auto` counts."""
+"""The CPUs and the memory that `--workers auto` counts."""
 
 import os
 
 import pytest
 
-from chronosdb.node.runtime.cpus import usable_cpus
+from chronosdb.node.runtime.cpus import memory_limit, usable_cpus
 
 V1 = "3:memory:/other\n2:cpu,cpuacct:/docker/abc\n"
 
@@ -24,8 +24,26 @@ V1 = "3:memory:/other\n2:cpu,cpuacct:/docker/abc\n"
 )
 def test_the_count_is_the_lower_of_affinity_and_quota(tmp_path, monkeypatch, groups, files, cpus):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: set(range(16)), raising=False)
+    write_cgroups(tmp_path, groups, files)
+    assert usable_cpus(tmp_path) == cpus
+
+
+@pytest.mark.parametrize(
+    ("groups", "files", "limit"),
+    [
+        ("0::/\n", {}, None),
+        ("0::/\n", {"memory.max": "max\n"}, None),
+        ("0::/a/b\n", {"a/b/memory.max": "9000\n", "a/memory.max": "5000\n"}, 5000),
+        (V1, {"memory/other/memory.limit_in_bytes": "7000\n"}, 7000),
+    ],
+)
+def test_the_memory_limit_is_the_lowest_of_all_ancestors(tmp_path, groups, files, limit):
+    write_cgroups(tmp_path, groups, files)
+    assert memory_limit(tmp_path) == limit
+
+
+def write_cgroups(root, groups, files):
     contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
     for name, text in {"proc/self/cgroup": groups, **contents}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    assert usable_cpus(tmp_path) == cpus
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)

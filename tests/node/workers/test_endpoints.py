@@ -87,3 +87,22 @@ async def test_health_and_unknown_paths_do_not_contact_workers() -> None:
 async def test_a_malformed_http_response_is_rejected(answer: bytes) -> None:
     with pytest.raises(ValueError, match=r"an HTTP response|invalid literal"):
         await fetch(FakeNetwork(a=answer), "a:80", "/")
+
+
+async def problems_on(them: WorkerEndpoints) -> list[str]:
+    _, _, body = await them.respond("/metrics", Credentials())
+    return [line for line in body.decode().splitlines() if line.startswith("chronosdb_problem")]
+
+
+async def test_a_worker_without_metrics_is_a_problem() -> None:
+    them = pages(FakeNetwork(a=OK + b"# HELP x X.\nx 1.0\n"), worker("a"), worker("hangs"))
+    assert await problems_on(them) == ['chronosdb_problem{worker="hangs",kind="node_down"} 1.0']
+
+
+async def test_a_machine_that_serves_nothing_reports_no_leader_once() -> None:
+    them = pages(FakeNetwork(), worker("a", serves=False), worker("b", serves=False))
+    assert await problems_on(them) == [
+        'chronosdb_problem{worker="a",kind="node_down"} 1.0',
+        'chronosdb_problem{worker="a",kind="no_leader"} 1.0',
+        'chronosdb_problem{worker="b",kind="node_down"} 1.0',
+    ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import ClusterView, NodeInfo, NodeState
@@ -66,6 +67,9 @@ class Machines:
 
     async def _remove_drained(self, names: list[str], *, force: bool) -> int:
         first, *others = names
+        if force and others:
+            # A partition may need a leader, which it gets only once all of them are given up.
+            await self._operations.give_up(names)
         left = sum([await self._operations.remove_node(node, force=force) for node in others])
         if left:
             # The supervisor stops all workers when the first is removed, so that one goes last.
@@ -81,10 +85,6 @@ class Machines:
 
 
 def _nodes_of(view: ClusterView, machine: str) -> list[NodeInfo]:
-    """Return a machine's members, starting with its first worker, which has the lowest port."""
+    """Return a machine's members, starting with its first worker."""
     nodes = [one for one in view.nodes.values() if one.machine_name == machine and not one.has_left]
-    return sorted(nodes, key=lambda node: (_peer_port(node), node.node))
-
-
-def _peer_port(node: NodeInfo) -> int:
-    return int(node.peer_address.rpartition(":")[2] or 0)
+    return sorted(nodes, key=lambda node: start_order(node.node, node.peer_address))

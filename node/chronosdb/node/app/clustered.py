@@ -29,7 +29,7 @@ from chronosdb.node.datadir.bootstrap import (
     read_secret,
 )
 from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
-from chronosdb.node.datadir.worker_identity import is_worker
+from chronosdb.node.datadir.worker_identity import is_further_worker, is_worker
 from chronosdb.node.groups.assigner import Assigner
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.owners import ClusterOwners
@@ -176,6 +176,8 @@ class ClusterMode:
         # The address may have changed since the first start wrote the bootstrap record.
         address = str(config.peer_advertise or advertised_address(listeners[0], str(listen)))
         bootstrap_record = msgspec.structs.replace(bootstrap_record, address=address)
+        of_workers = not config.machine and is_worker(env.disk, config.data_dir)
+        remedy = _remedy(env, config, of_workers=of_workers)
         me = LocalNode(
             bootstrap_record.cluster_id,
             bootstrap_record.node_id,
@@ -183,9 +185,9 @@ class ClusterMode:
             secret,
             env.supported_level,
             previous_secret,
+            remedy,
         )
         named = peer_addresses(config.join, bootstrap_record.node_id)
-        of_workers = not config.machine and is_worker(env.disk, config.data_dir)
         peers = Peers(me, tls.network(workers=of_workers), env.random, named)
         calls = RpcEndpoint(peers, env.random)
         listeners = tls.wrap(listeners, TLS_REQUIRED)
@@ -198,6 +200,7 @@ class ClusterMode:
             listeners,
             named=named,
             of_workers=of_workers,
+            remedy=remedy,
             founding=None if of_workers else founding,
         )
         return cls(env, config, cluster, opener, directory)
@@ -462,6 +465,15 @@ class ClusterMode:
         )
         machine_of = self.metadata.view.machine_of()
         return None if topic is None else assignment_of(topic, index, machine_of)
+
+
+def _remedy(env: Environment, config: Config, *, of_workers: bool) -> str:
+    """Return the step that brings this node back after the loss of its files."""
+    if of_workers:
+        return "restore the whole data directory with `chronos backup restore`"
+    if is_further_worker(env.disk, config.data_dir):
+        return f"run `chronos cluster remove {config.node_id} --force`, and it is replaced"
+    return "run `chronos cluster replace` on its machine"
 
 
 def _rollback_guard(

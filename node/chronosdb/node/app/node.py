@@ -66,6 +66,7 @@ from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.paused_restore import paused_restore_notices
+from chronosdb.node.health.report import Check
 from chronosdb.node.health.silent_members import silent_member_notices
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
@@ -150,6 +151,8 @@ class Node:
         self._http_app = with_forwarded_client(self._health, supervisor_secret)
         self._http_address: str | None = None
         self._admin_token: str | None = None
+        #: Further sources of problems for the status. Add them before `run`.
+        self.checks: list[Check] = []
         #: None until startup has determined whether the node is standalone.
         self.mode: NodeMode | None = None
         #: The client operations; None until startup has built them.
@@ -291,7 +294,7 @@ class Node:
             self._webhooks.start(nursery, self.service)
             self._report_ready(identity, mode, backend.consumers)
             # A cluster's node exits instead, so that the others take over.
-            mode.metadata.waits_for_space = mode.fanout.standalone
+            mode.metadata.waits_for_space = mode.is_standalone
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
@@ -326,6 +329,8 @@ class Node:
         self, overview: Overview, identity: Identity, broker: Broker, load: LoopLoad
     ) -> None:
         overview.busy = load.busy
+        for check in self.checks:
+            overview.add_check(check)
         overview.add_check(partial(late_node, load.lateness, load.busy))
         overview.add_check(partial(hot_partition_notices, broker.open_partitions, load.busy))
         overview.add_check(partial(look_ahead_problems, broker))

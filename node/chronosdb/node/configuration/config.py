@@ -42,6 +42,7 @@ from chronosdb.node.configuration.setting_sources import (
 from chronosdb.node.configuration.settings import ConfigError, Layer, resolve, setting, settings_of
 from chronosdb.node.configuration.worker_addresses import (
     FIRST_WORKER,
+    WORKER_BYTES,
     WORKERS_MAX,
     client_port,
     kafka_address,
@@ -460,9 +461,10 @@ class Config:
 
     workers: int = setting(
         "1",
-        cpu_count_or_integer(WORKERS_MAX),
+        cpu_count_or_integer(WORKERS_MAX, WORKER_BYTES),
         "Number of processes to spread this machine's partitions over, standalone or in a cluster. "
-        "auto: one per CPU that the node may use. Memory and connection limits apply to each.",
+        "auto: one per CPU that the node may use, but at most one per 256MiB of its memory limit. "
+        "Memory and connection limits apply to each.",
         low="1",
         high=str(WORKERS_MAX),
     )

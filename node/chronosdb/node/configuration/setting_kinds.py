@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from chronosdb.node.runtime.cpus import usable_cpus
+from chronosdb.node.runtime.cpus import memory_limit, usable_cpus
 from chronosdb.wire.limits import NAME_PATTERN
 from chronosdb.wire.text import quoted
 from chronosdb.wire.units import (
@@ -129,12 +129,17 @@ def _read_integer(text: str) -> int:
     return int(text)
 
 
-def cpu_count_or_integer(most: int) -> Kind:
-    """Return a value type for a whole number, where "auto" is the usable CPUs, up to `most`."""
+def cpu_count_or_integer(most: int, bytes_each: int) -> Kind:
+    """Return a value type for a whole number, where "auto" is the usable CPUs, up to `most`.
+
+    It is lower if the memory limit does not hold `bytes_each` for so many.
+    """
 
     def read(text: str) -> int:
         if text.strip().lower() == "auto":
-            return min(usable_cpus(), most)
+            limit = memory_limit()
+            held = most if limit is None else max(1, limit // bytes_each)
+            return min(usable_cpus(), held, most)
         try:
             return _read_integer(text)
         except ValueError as error:

@@ -11,6 +11,8 @@ from chronosdb.node.configuration.setting_kinds import Address
 #: The worker that clients connect to first. On a standalone node it is the only Raft voter.
 FIRST_WORKER: Final = 1
 WORKERS_MAX: Final = 64
+#: The memory of a busy worker with the default settings: its code, timers, record cache and journal.
+WORKER_BYTES: Final = 256 * 1024 * 1024
 _PREFIX: Final = "worker-"
 #: A cluster remembers no more nodes than this, including removed ones.
 _NAMES_MAX: Final = 1_000
@@ -41,6 +43,11 @@ def member_names(machine: str, number: int) -> Iterator[str]:
 def peer_address(first: Address, number: int) -> Address:
     """Return a worker's peer address; workers use consecutive ports starting at `first`."""
     return replace(first, port=first.port + number - FIRST_WORKER)
+
+
+def start_order(name: str, peer_address: str) -> tuple[int, str]:
+    """Return a key that sorts a machine's nodes by their numbers: worker 1 has the lowest port."""
+    return int(peer_address.rpartition(":")[2] or 0), name
 
 
 def kafka_address(first: Address | None, number: int) -> Address | None:

@@ -5,11 +5,14 @@ They record the desired state in the metadata. The active controller carries it 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from chronosdb.node.configuration.setting_kinds import read_dialled
 from chronosdb.node.configuration.worker_addresses import worker_number
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.controller.failure_domains import outages
+from chronosdb.node.controller.forced_removal import removal_obstacle
 from chronosdb.node.controller.topic_updates import update_topic
 from chronosdb.node.controller.voters import all_voters_up, best_voters, replacement_voter
 from chronosdb.node.metadata.feature_gate import require_level
@@ -114,7 +117,7 @@ class Operations:
         if info is not None and info.has_left:
             return 0
         if reassignment_plan.replica_count(view, node):
-            await (self._evacuate(view, node) if force else self._drain_to_remove(view, node))
+            await (self.give_up([node]) if force else self._drain_to_remove(view, node))
             view = self._metadata.view
             if reassignment_plan.replica_count(view, node):
                 return reassignment_plan.replica_count(view, node)
@@ -169,15 +172,24 @@ class Operations:
             )
         await self._drain(node)
 
-    async def _evacuate(self, view: ClusterView, node: str) -> None:
-        if node in view.nodes:
-            await self._drain(node, NodeState.LOST)
-            view = self._metadata.view
-        moves, losses = reassignment_plan.evacuated(view, node)
-        for command in in_batches(PlanMoves, moves):
-            await self._metadata.submit(command)
-        for command in in_batches(AlterPartitions, losses):
-            await self._metadata.submit(command)
+    async def give_up(self, nodes: Sequence[str]) -> None:
+        """Declare nodes lost for good, and move their partitions without them."""
+        for node in nodes:
+            if node in self._metadata.view.nodes:
+                await self._drain(node, NodeState.LOST)
+        for node in nodes:
+            moves, losses = reassignment_plan.evacuated(self._metadata.view, node)
+            for command in in_batches(PlanMoves, moves):
+                await self._metadata.submit(command)
+            for command in in_batches(AlterPartitions, losses):
+                await self._metadata.submit(command)
+
+    def forced_removal_warning(self, name: str) -> str:
+        """Say what the removal by force of a machine or node waits for, if it cannot end by itself."""
+        view = self._metadata.view
+        lost = {info.node for info in view.nodes.values() if name in {info.node, info.machine}}
+        obstacle = removal_obstacle(view, lost)
+        return f"the removal of {name} waits for {obstacle}" if obstacle else ""
 
     async def _take_vote(self, view: ClusterView, node: str) -> None:
         """Remove `node` from the Raft voters, and promote another node if one is available."""

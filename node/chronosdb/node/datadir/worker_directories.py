@@ -38,8 +38,10 @@ def holds_partitions(disk: Disk, directory: str) -> bool:
 def discard(disk: Disk, directory: str) -> None:
     """Free the path of a worker that was removed from its cluster, and has stopped.
 
-    A directory that still holds logs is kept under another name.
+    A directory that still holds logs is kept under another name. One that is gone already is fine.
     """
+    if not disk.exists(directory):
+        return
     paths = (f"{directory}{_REMOVED}{number}" for number in count(1))
     aside = next(path for path in paths if not disk.exists(path))
     disk.rename(directory, aside)

@@ -72,6 +72,12 @@ def is_worker(disk: Disk, data_dir: str) -> bool:
     return has_workers_identity(disk, data_dir)
 
 
+def is_further_worker(disk: Disk, data_dir: str) -> bool:
+    """Return whether a node's directory is that of a worker after the first."""
+    number = worker_number(data_dir.rpartition("/")[2]) or FIRST_WORKER
+    return number > FIRST_WORKER and has_workers_identity(disk, parent(data_dir))
+
+
 def read_workers_identity(disk: Disk, data_dir: str) -> WorkersIdentity | None:
     """Return the workers' identity, or None if there is none. Raises ConfigError if unreadable."""
     return read_json_file(disk, _path(data_dir), _DECODER, _FORMAT)

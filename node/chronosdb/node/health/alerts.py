@@ -39,6 +39,13 @@ _SYMPTOMS: Final = (
         "A node is down, stalled, or still waiting to start.",
     ),
     Alert(
+        "MachineDown",
+        "max without (worker) (chronosdb_worker_up) == 0",
+        "critical",
+        "1m",
+        "No worker of a machine serves. See the machine's log.",
+    ),
+    Alert(
         "FiringOverdue",
         "chronosdb_firing_overdue_seconds > 1",
         "warning",

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
@@ -154,13 +155,15 @@ def single_points_of_failure(
         yield problem if is_problem else replace(problem, severity=NOTICE)
 
 
-def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+def node_problems(
+    nodes: Sequence[m.NodeState], *, is_standalone: bool = False
+) -> Iterator[m.Problem]:
     """Report nodes that are down, and differing time zone data or cron library versions."""
     machines: dict[str, list[m.NodeState]] = {}
     for node in nodes:
         machines.setdefault(node.machine_name, []).append(node)
     for name, members in machines.items():
-        yield from _machine_problems(name, members)
+        yield from _machine_problems(name, members, is_standalone=is_standalone)
     calendars: dict[str, list[str]] = {}
     for node in nodes:
         if node.calendar:
@@ -172,20 +175,47 @@ def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
         )
 
 
-def _machine_problems(name: str, nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+def _machine_problems(
+    name: str, nodes: Sequence[m.NodeState], *, is_standalone: bool
+) -> Iterator[m.Problem]:
     """Report a machine's nodes that are down. If all of them are, that is one problem."""
     missing = [node for node in nodes if not node.reached and not _is_retired(node)]
-    if missing and len(nodes) > 1 and not any(node.reached for node in nodes):
-        message = f"machine {name} does not respond; start it, or replace it"
+    if missing and not is_standalone and not any(node.reached for node in nodes):
+        message = (
+            f"{'machine' if nodes[1:] else 'node'} {name} does not respond; start it, or replace it:"
+            " after the loss of its disk, run `chronos cluster replace` on it, and if it is gone for"
+            f" good, `chronos cluster remove {name} --force`"
+        )
         yield ProblemKind.NODE_DOWN.problem(message, node=name)
         return
     for node in nodes:
         if node in missing:
-            message = f"node {node.name} does not respond; start it, or replace it"
+            message = f"node {node.name} does not respond; see its machine's log"
+            if is_standalone:
+                message += ". If its files are lost, run `chronos backup restore`"
+            elif node is not min(nodes, key=lambda one: start_order(one.name, one.peer_address)):
+                message += (
+                    f". If its files are lost, run `chronos cluster remove {node.name} --force`"
+                )
             yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
         elif node.state == NodeState.FENCED:
             message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
             yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+
+
+def shared_addresses(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+    """Give a notice for each client address that several nodes advertise."""
+    holders: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.address and node.reached:
+            holders.setdefault(node.address, []).append(node.name)
+    for address, names in holders.items():
+        if names[1:]:
+            message = (
+                f"nodes {abbreviated(names)} are all advertised at {address}, so clients reach only"
+                " one of them; give each machine its own `advertise` host, or its own `workers_port`"
+            )
+            yield m.Problem("address_shared", NOTICE, "", "", message)
 
 
 def _is_retired(node: m.NodeState) -> bool:

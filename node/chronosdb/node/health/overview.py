@@ -13,6 +13,7 @@ import msgspec
 from chronosdb.node.health.availability import (
     metadata_problems,
     node_problems,
+    shared_addresses,
     single_points_of_failure,
     survey_partitions,
 )
@@ -164,9 +165,13 @@ class Overview:
         leader = self._metadata.leader or ""
         if leader not in reports.readings:
             leader = ""
-        shared = [*metadata_problems(voters, leader, reports.readings), *node_problems(nodes)]
+        shared = [
+            *metadata_problems(voters, leader, reports.readings),
+            *node_problems(nodes, is_standalone=self._one_machine),
+        ]
         reported = [problem for one in reports.readings.values() for problem in one.problems]
-        if not self._one_machine and not self._fanout.standalone:
+        if not self._one_machine:
+            reported += bounded(shared_addresses(nodes))
             running = {*reports.readings, *heard}
             found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
             reported += bounded(found)

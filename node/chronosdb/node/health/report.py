@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from chronosdb.node.monitoring.metric import Metric
@@ -45,11 +45,20 @@ def abbreviated(items: Sequence[object]) -> str:
 def problem_metric(problems: Iterable[Problem]) -> Metric:
     """Build the `chronosdb_problem` gauge: 1 for each kind of problem present, otherwise 0."""
     present = {problem.kind for problem in problems}
+    return _problem_metric({kind: kind in present for kind in sorted({*_RANKS, *present})})
+
+
+def known_problem_metric(kinds: Iterable[ProblemKind]) -> Metric:
+    """Build the `chronosdb_problem` gauge for problems that are present, with no word on others."""
+    return _problem_metric({kind.code: True for kind in kinds})
+
+
+def _problem_metric(is_present: Mapping[str, bool]) -> Metric:
     return Metric(
         "problem",
         "1 while `chronos cluster status`, asked of this node, reports this kind of problem.",
         ["kind"],
-        [((kind,), float(kind in present)) for kind in sorted({*_RANKS, *present})],
+        [((kind,), float(value)) for kind, value in is_present.items()],
     )
 
 

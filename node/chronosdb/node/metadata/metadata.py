@@ -107,6 +107,8 @@ class Cluster:
     named: Mapping[str, str] = field(default_factory=dict)
     #: Whether the nodes are the workers of a standalone node, which cannot be replaced singly.
     of_workers: bool = False
+    #: What to do if this node's files are lost.
+    remedy: str = "replace this node"
     #: None for workers, which share one volume.
     founding: Founding | None = None
 
@@ -198,10 +200,7 @@ class Metadata:
         """Return advice for recovering from corrupt metadata files."""
         if self._cluster is None or self._cluster.of_workers or not self._members:
             return "restore the whole data directory from a backup"
-        return (
-            "replace this node: start one with a new name and an empty data directory (`chronos"
-            f" cluster add`), then run `chronos cluster remove {self._node_id} --force`"
-        )
+        return f"move this node's data directory away, and {self._cluster.remedy}"
 
     def _open(self, cluster: Cluster | None) -> Replica:
         env = self._env

@@ -135,6 +135,13 @@ class LocalNode:
     level: int = LATEST_LEVEL
     #: The secret that peers may still use while the cluster changes to `secret`; empty if none.
     previous_secret: bytes = b""
+    #: What to do if this node's files are lost.
+    remedy: str = "run `chronos cluster replace` on its machine"
+
+    @property
+    def advice(self) -> str:
+        """What to do if the cluster knows this node by another data directory."""
+        return f"mount its volume, or if its files are lost, {self.remedy}"
 
     @property
     def secrets(self) -> tuple[bytes, ...]:
@@ -298,8 +305,7 @@ class InboundHandshake:
         if self._claimant and (found is None or found[0] is Refusal.UNKNOWN):
             text = (
                 f"node {self.peer} of cluster {self._claimant} knows node {self._me.node_id} by"
-                " another data directory: mount its volume, or add it under another name"
-                " with `chronos cluster replace`"
+                f" another data directory: {self._me.advice}"
             )
             raise Displaced(Refusal.ADDRESS, text, answer=self._verdict(Refusal.ADDRESS, text))
         if found is not None:

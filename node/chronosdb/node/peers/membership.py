@@ -52,10 +52,7 @@ class PeerList(PeerValidator):
         if peer.removed:
             return Refusal.REMOVED, f"node {node} was removed from this cluster permanently"
         if peer.directory_id not in {"", directory_id}:
-            return Refusal.DIRECTORY, (
-                f"node {node} has another data directory; one that lost its disk must come back"
-                " under another name, which `chronos cluster replace` arranges"
-            )
+            return Refusal.DIRECTORY, f"node {node} has another data directory than before"
         self.levels[node] = level
         if self.is_outdated(node):
             return Refusal.PROTOCOL, (

@@ -167,7 +167,8 @@ class Peers:
     def _refused(self, peer: str, refused: Refused) -> None:
         """Stop this node if an authenticated peer rejects it for good; ignore other refusals."""
         if refused.proven and refused.refusal in {Refusal.REMOVED, Refusal.DIRECTORY}:
-            self._removal_error = RemovedFromCluster(f"refused by peer {peer}: {refused}")
+            advice = f"; {self._me.advice}" if refused.refusal is Refusal.DIRECTORY else ""
+            self._removal_error = RemovedFromCluster(f"refused by peer {peer}: {refused}{advice}")
             self._down(peer)
 
 

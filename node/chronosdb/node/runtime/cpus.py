@@ -1,4 +1,4 @@
-"""Counts the CPUs that this process may use."""
+"""Finds the CPUs and the memory that this process may use."""
 
 from __future__ import annotations
 
@@ -19,8 +19,22 @@ def usable_cpus(root: Path = Path("/")) -> int:
     return max(1, min([allowed, *_quotas(root)]))
 
 
+def memory_limit(root: Path = Path("/")) -> int | None:
+    """Return the lowest memory limit, in bytes, of this process's cgroup and its ancestors."""
+    limits = _numbers(root, "memory", ["memory.max"], ["memory.limit_in_bytes"])
+    return min((limit for limit, *_ in limits), default=None)
+
+
 def _quotas(root: Path) -> Iterator[int]:
     """Yield the quota, in whole CPUs, of this process's cgroup and of each ancestor."""
+    for numbers in _numbers(root, "cpu", ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        # Without a limit, the quota is -1 in cgroup v1.
+        if len(numbers) == 2 and min(numbers) > 0:
+            yield numbers[0] // numbers[1]
+
+
+def _numbers(root: Path, controller: str, v2: list[str], v1: list[str]) -> Iterator[list[int]]:
+    """Yield the numbers in a controller's files, for this process's cgroup and each ancestor."""
     try:
         lines = (root / "proc/self/cgroup").read_text(errors="replace").splitlines()
     except OSError:
@@ -29,18 +43,17 @@ def _quotas(root: Path) -> Iterator[int]:
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers:  # cgroup v2
             mount = root / "sys/fs/cgroup"
-            files = ["cpu.max"]
-        elif "cpu" in controllers.split(","):
-            mount = root / "sys/fs/cgroup/cpu"
-            files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+            files = v2
+        elif controller in controllers.split(","):
+            mount = root / "sys/fs/cgroup" / controller
+            files = v1
         else:
             continue
         # A container may have its own cgroup mounted at the top, where the full path is missing.
         own = Path(path.lstrip("/"))
         for group in (own, *own.parents):
-            # Without a limit, the quota is "max" in cgroup v2 and -1 in v1.
+            # Without a limit, the value is "max" in cgroup v2.
             with suppress(OSError, ValueError):
                 text = " ".join((mount / group / name).read_text() for name in files)
-                quota_us, period_us = map(int, text.split())
-                if quota_us > 0 < period_us:
-                    yield quota_us // period_us
+                if numbers := list(map(int, text.split())):
+                    yield numbers

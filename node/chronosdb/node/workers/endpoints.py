@@ -12,12 +12,14 @@ from typing_extensions import override
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
+from chronosdb.node.health.report import known_problem_metric
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.workers.exposition import merged
 from chronosdb.node.workers.process import WorkerProcess
+from chronosdb.wire.problems import ProblemKind
 
 TIMEOUT_S: Final = 5.0
 _PAGE_BYTES_MAX: Final = 64 * 1024 * 1024
@@ -64,6 +66,7 @@ class WorkerEndpoints(Endpoints):
             if status in {401, 429}:
                 return status, TEXT, body
         pages = {name: body.decode() for name, (status, body) in responses.items() if status == 200}
+        pages |= _pages_of_silent([name for name in responses if name not in pages], not pages)
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
         own = [
@@ -92,6 +95,21 @@ class WorkerEndpoints(Endpoints):
             for worker in self._workers:
                 nursery.start_soon(collect, worker)
         return responses
+
+
+def _pages_of_silent(workers: Sequence[str], is_machine_down: bool) -> dict[str, str]:
+    """Return the problems to report in place of the workers that gave no metrics.
+
+    Without them, the page of a machine that serves nothing would look healthy. Rules take the
+    average of `no_leader`, so a machine that is down reports it once, as one node would.
+    """
+    down = [ProblemKind.NODE_DOWN]
+    kinds = dict.fromkeys(workers, down)
+    if is_machine_down and workers:
+        kinds[workers[0]] = [*down, ProblemKind.NO_LEADER]
+    return {
+        name: metrics_page([known_problem_metric(some)]).decode() for name, some in kinds.items()
+    }
 
 
 def client_headers(client: Credentials, secret: bytes) -> bytes:

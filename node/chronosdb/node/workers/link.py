@@ -10,7 +10,7 @@ LINK_VARIABLE: Final = "CHRONOSDB_SUPERVISOR"
 
 
 class SupervisorLink(msgspec.Struct, frozen=True):
-    """How a worker and its supervisor share the machine's HTTP port."""
+    """How a worker and its supervisor share the machine's HTTP port and status."""
 
     #: Signs the HTTP requests between the processes.
     secret: str = ""
@@ -20,6 +20,8 @@ class SupervisorLink(msgspec.Struct, frozen=True):
     private: str = ""
     #: The descriptor through which the worker receives connections to `public`.
     channel: int = -1
+    #: The descriptor through which it receives the supervisor's findings.
+    findings: int = -1
 
 
 LINK_DECODER: Final = msgspec.json.Decoder(SupervisorLink)

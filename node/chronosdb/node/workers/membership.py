@@ -42,10 +42,13 @@ class Membership:
         self._reason = ""
         self._blocked_until_s = -math.inf
 
-    async def wait_until_may_grow(self, on_wait: Callable[[], None]) -> None:
-        """Wait until the machine may add a worker. Call `on_wait` if it may not do so at once."""
+    async def wait_until_may_grow(
+        self, on_wait: Callable[[str], Awaitable[None]] | None = None
+    ) -> None:
+        """Wait until the machine may add a worker. Meanwhile, tell `on_wait` what must happen."""
         while self._identity.machine and await self._must_wait():
-            on_wait()
+            if on_wait is not None:
+                await on_wait(self._reason)
             await trio.sleep(_SLOW_POLL_S)
 
     async def _must_wait(self) -> bool:
@@ -68,6 +71,14 @@ class Membership:
     async def admit(self, number: int) -> str:
         """Add a worker that has no data, and return its name. A repeat returns the same name."""
         return await self._ask(f"add worker {number}", partial(self._admit, number))
+
+    async def name_of(self, number: int) -> str | None:
+        """Return the name under which a worker was admitted, or None if it is no member."""
+        nodes = (await self._ask("check", lambda db: db.cluster.status())).nodes
+        machine = self._identity.machine
+        names = {worker_name(number), *member_names(machine, number)}
+        own = (one for one in nodes if one.name in names)
+        return next((one.name for one in own if one.peer_address == self._address(number)), None)
 
     async def update_address(self, number: int, name: str) -> None:
         """Tell the cluster a worker's present peer address."""

@@ -17,8 +17,10 @@ from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.handover import ConnectionSender
+from chronosdb.node.workers.findings import FindingsSender
 from chronosdb.node.workers.link import LINK_VARIABLE, SupervisorLink
 from chronosdb.node.workers.ready_message import HEARTBEAT_S, READY_DECODER, ReadyMessage
+from chronosdb.wire.messages import Problem
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +68,8 @@ class WorkerProcess:
         self._stop_timeout_s = stop_timeout_s + _GRACE_S
         self._link = link or SupervisorLink()
         self._connections: ConnectionSender | None = None
+        self._findings: FindingsSender | None = None
+        self._problems: Sequence[Problem] = []
         #: The heartbeats that are missing, including the one that is awaited.
         self._missed = 0
         #: None while the worker is not serving.
@@ -112,25 +116,33 @@ class WorkerProcess:
             return False
         return self._connections is not None and self._connections.send(connection)
 
+    def report(self, problems: Sequence[Problem]) -> None:
+        """Have the worker show these problems in the cluster's status, also after a restart."""
+        if problems != self._problems and self._findings is not None:
+            self._findings.send(problems)
+        self._problems = problems
+
     async def _run_once(self, task_status: trio.TaskStatus[None]) -> int:
         """Run one process until it exits, and return its exit code."""
-        with closing(ConnectionSender()) as connections:
+        with closing(ConnectionSender()) as connections, closing(FindingsSender()) as findings:
             self._connections = connections
-            process = await self._open(connections.far_end.fileno())
+            self._findings = findings
+            findings.send(self._problems)
+            process = await self._open(connections.far_end.fileno(), findings.far_end.fileno())
             connections.far_end.close()  # Sending then fails as soon as the worker has ended.
             return await self._watch(process, task_status)
 
-    async def _open(self, channel: int) -> trio.Process:
+    async def _open(self, channel: int, findings: int) -> trio.Process:
         command = [*_COMMAND, *self._command(self.address)]
-        link = msgspec.json.encode(msgspec.structs.replace(self._link, channel=channel)).decode()
+        link = msgspec.structs.replace(self._link, channel=channel, findings=findings)
         # Use a new process group, so Ctrl-C reaches only the supervisor, which stops the worker.
         return await trio.lowlevel.open_process(
             command,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             process_group=0,
-            env=_environment(os.environ) | {LINK_VARIABLE: link},
-            pass_fds=[channel],
+            env=_environment(os.environ) | {LINK_VARIABLE: msgspec.json.encode(link).decode()},
+            pass_fds=[channel, findings],
         )
 
     async def _watch(self, process: trio.Process, task_status: trio.TaskStatus[None]) -> int:

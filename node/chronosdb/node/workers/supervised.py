@@ -26,6 +26,7 @@ from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.handover import ConnectionReceiver
 from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
+from chronosdb.node.workers.findings import FindingsReceiver
 from chronosdb.node.workers.link import SupervisorLink
 from chronosdb.node.workers.proxy import TIMELINE, WorkerProxy
 from chronosdb.node.workers.ready_message import ReadyMessage
@@ -38,6 +39,8 @@ class SupervisedNode:
         self._config = config
         self._link = link
         self._node = Node(config, supervisor_secret=link.secret.encode())
+        self._findings = FindingsReceiver()
+        self._node.checks.append(self._findings.check)
 
     def stop(self) -> None:
         """Begin a graceful stop."""
@@ -47,6 +50,7 @@ class SupervisedNode:
         """Serve until stopped; see `Node.run`."""
         node = self._node
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._findings.run, self._link.findings)
             if self._link.public:
                 nursery.start_soon(
                     partial(server.serve_accepted, output=node.output),

@@ -79,7 +79,7 @@ class Supervisor:
         Raises:
             Locked: another process uses the data directory.
             ConfigError: the settings contradict the data directory.
-            WorkerFailed: a worker failed to start or to stop cleanly.
+            WorkerFailed: a worker that the machine already had failed to start, or any to stop.
             OSError: an address cannot be bound, or a directory cannot be created.
         """
         config = self._config
@@ -93,7 +93,7 @@ class Supervisor:
                 self._tls.start_reloading(nursery)
                 link = await self._serve_http(nursery, pages, in_cluster=bool(identity.machine))
                 workers = WorkerSet(
-                    config, disk, identity, self._connect, link, processes=self._processes
+                    config, self._env, identity, self._connect, link, processes=self._processes
                 )
                 await nursery.start(workers.run)
                 pages.is_started = True

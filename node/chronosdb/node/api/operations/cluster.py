@@ -116,7 +116,10 @@ class ClusterOperations(BaseSession):
     async def remove_node(self, node: str, *, force: bool = False) -> m.Moves:
         """Remove a machine or node. Return the number of reassignments left."""
         warning = self._operations.departure_warning(node, is_removal=True)
-        return m.Moves(NO_REQUEST, await self._machines.remove(node, force=force), warning)
+        left = await self._machines.remove(node, force=force)
+        if left and force:
+            warning = self._operations.forced_removal_warning(node) or warning
+        return m.Moves(NO_REQUEST, left, warning)
 
     @operation(Action.OPERATE, on_cluster, m.TransferLeader)
     async def transfer_leader(

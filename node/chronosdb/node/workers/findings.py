@@ -1,0 +1,116 @@
+"""What a supervisor adds to the cluster's status: the workers that wait, or cannot start.
+
+The supervisor is no node, so it sends its findings to worker 1, which reports them as its own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+import trio
+
+from chronosdb.node.health.report import abbreviated
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import NOTICE, ProblemKind
+
+#: The most workers whose failures are spelled out, so that a message fits a pipe's buffer.
+_LISTED: Final = 5
+_DECODER: Final = msgspec.json.Decoder(list[Problem])
+
+
+class Findings:
+    """The state of the workers that do not serve yet, by their numbers."""
+
+    def __init__(self, machine: str, on_change: Callable[[Sequence[Problem]], None]) -> None:
+        """`machine` is empty for a standalone node."""
+        self._of_machine = f" of machine {machine}" if machine else ""
+        self._on_change = on_change
+        self._awaited = ""
+        #: For each worker that waits, what would keep it from starting now, or "".
+        self._waiting: dict[int, str] = {}
+        self._failed: dict[int, str] = {}
+
+    def waits(self, number: int, awaited: str, obstacle: str) -> None:
+        """Note that a worker will start when `awaited` is true, unless `obstacle` remains."""
+        self._awaited = awaited
+        self._waiting[number] = obstacle
+        self._on_change(self._problems())
+
+    def failed(self, number: int, reason: str) -> bool:
+        """Note why a worker cannot start, and return whether that is news."""
+        is_news = self._failed.get(number) != reason
+        self._waiting.pop(number, None)
+        self._failed[number] = reason
+        self._on_change(self._problems())
+        return is_news
+
+    def clear(self, number: int) -> None:
+        """Note that a worker serves, or is no longer wanted."""
+        self._waiting.pop(number, None)
+        self._failed.pop(number, None)
+        self._on_change(self._problems())
+
+    def _problems(self) -> list[Problem]:
+        problems = [
+            ProblemKind.NODE_DOWN.problem(
+                f"worker {number}{self._of_machine} cannot start: {reason}. The supervisor keeps"
+                " trying; to do without it, restart with fewer workers"
+            )
+            for number, reason in sorted(self._failed.items())[:_LISTED]
+        ]
+        if self._waiting:
+            numbers = sorted(self._waiting)
+            noun = "workers" if numbers[1:] else "worker"
+            waits = (
+                f"{noun} {abbreviated(numbers)}{self._of_machine} will start when {self._awaited}"
+            )
+            blocked = [f"Worker {n} {self._waiting[n]}" for n in numbers if self._waiting[n]]
+            message = ". ".join([waits, *blocked[:_LISTED]])
+            problems.append(Problem("workers_waiting", NOTICE, "", "", message))
+        return problems
+
+
+class FindingsSender:
+    """The supervisor's end of a new pipe to a worker, which inherits `far_end`."""
+
+    def __init__(self) -> None:
+        reading, writing = os.pipe()
+        os.set_blocking(writing, False)
+        self._near = os.fdopen(writing, "wb", buffering=0)
+        self.far_end = os.fdopen(reading, "rb", buffering=0)
+
+    def send(self, problems: Sequence[Problem]) -> None:
+        """Replace what the worker reports. A worker that has ended or hangs misses this."""
+        if not self._near.closed:
+            self._near.write(b"\n" + msgspec.json.encode(problems) + b"\n")
+
+    def close(self) -> None:
+        """Close both ends."""
+        self._near.close()
+        self.far_end.close()
+
+
+class FindingsReceiver:
+    """Keeps the latest findings that a `FindingsSender` has sent."""
+
+    def __init__(self) -> None:
+        self._problems: list[Problem] = []
+
+    async def run(self, descriptor: int) -> None:
+        """Read from the pipe until it closes."""
+        rest = b""
+        async with trio.lowlevel.FdStream(descriptor) as stream:
+            async for chunk in stream:
+                *lines, rest = (rest + chunk).split(b"\n")
+                for line in lines:
+                    with suppress(msgspec.MsgspecError):  # It is empty, or was cut short.
+                        self._problems = _DECODER.decode(line)
+
+    async def check(self) -> list[Problem]:
+        """Return the findings, as a check of the node's health."""
+        await trio.lowlevel.checkpoint()
+        return self._problems
