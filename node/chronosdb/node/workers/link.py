@@ -20,7 +20,8 @@ class SupervisorLink(msgspec.Struct, frozen=True):
     private: str = ""
     #: The descriptor through which the worker receives connections to `public`.
     channel: int = -1
-    #: The descriptor through which it receives the supervisor's findings.
+    #: The descriptor through which it receives the supervisor's findings. A supervisor of 0.6.0
+    #: passes none, and restarts workers with the new files once those are installed.
     findings: int = -1
 
 

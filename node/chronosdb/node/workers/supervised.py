@@ -50,7 +50,8 @@ class SupervisedNode:
         """Serve until stopped; see `Node.run`."""
         node = self._node
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._findings.run, self._link.findings)
+            if self._link.findings >= 0:
+                nursery.start_soon(self._findings.run, self._link.findings)
             if self._link.public:
                 nursery.start_soon(
                     partial(server.serve_accepted, output=node.output),
