@@ -20,8 +20,7 @@ from tests.handlers.history import Call, Change, History, Life, Publish, Reading
 from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
 from tests.handlers.rules import judge, starts, topic, waiting
 from tests.handlers.steps import STEPS
-from tests.handlers.steps.alerts import PROMTOOL
-from tests.process.test_http_clients import needs
+from tests.support.prometheus import needs_promtool
 
 A = Job("a.0", "a", 0.2)
 B = Job("a.1", "a", 0.2)
@@ -102,7 +101,7 @@ def test_every_rule_has_a_bad_history():
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}
 
 
-@needs(PROMTOOL, "needs Prometheus's promtool")
+@needs_promtool
 @pytest.mark.parametrize(
     ("page", "rules"),
     [

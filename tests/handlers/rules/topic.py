@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
 from collections import Counter
 from math import inf
 
 from tests.handlers.periods import overlap
 from tests.handlers.programs import TIMER_S
-from tests.handlers.steps.alerts import PROMTOOL, fires
+from tests.support.prometheus import fired_if_lasting
 
 #: The longest time that a publish may take in a split, and while nothing is wrong.
 _SPLIT_S = 5.0
@@ -163,8 +164,8 @@ def new_groups_get_everything(around):
 
 
 def outages_raise_alerts(around):
-    for reading in around.history.read("metrics in an outage") if PROMTOOL else ():
-        if not fires(reading.value):
+    for reading in around.history.read("metrics in an outage") if shutil.which("promtool") else ():
+        if not fired_if_lasting(dict(enumerate(reading.value)), minutes=6):
             has_workers = any("chronosdb_worker_up" in page for page in filter(None, reading.value))
             text = f"nothing served at {reading.end_s:.1f}, and no alert fires"
             yield text, *["workers"] * has_workers
