@@ -31,8 +31,8 @@ class _Member(Member):
     def __init__(self) -> None:
         self.positions: list[int] = []
 
-    def request_return(self, partition: int) -> None:
-        raise AssertionError(f"asked to release events of partition {partition}")
+    def take_back(self, partition: int, held: int, need: object) -> None:
+        raise AssertionError(f"asked to release {need} of {held} events of partition {partition}")
 
     def capacity(self) -> int:
         return 1000

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from chronosdb.node.groups.unstarted import Unstarted
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.members import LeaseReport, Member, Need
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.roster import LEGACY, entry_of
@@ -85,6 +85,7 @@ class Subscription(Member):
         self.ack_timeout_ms = 0
         self._on_ack_timeout = on_ack_timeout
         self.slots = _slots(request)
+        self._is_assumed = request.slots is None
         self.reserves = request.reserves
         #: None unless the client announces its starts.
         self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
@@ -121,7 +122,7 @@ class Subscription(Member):
         if self._bytes <= 0 or self._is_taking_back or not self._has_capacity():
             return 0
         capacity = self.credits
-        if self.slots is not None and self.slots.is_enforced:
+        if self.slots is not None and self.slots.is_limiting:
             capacity = min(capacity, self.slots.room(self._monotonic_ms(), is_idle=self.idle))
         if self._output.used > self._output.tight:
             return min(capacity, self._few or 1)
@@ -139,6 +140,7 @@ class Subscription(Member):
     @override
     def deliver(self, message: Deliver, count: int) -> None:
         self.credits -= count
+        self.sent += count
         self._bytes -= (nbytes := len(message.batch))
         self._few = _SMALL_FRAME_BYTES * count // nbytes
         if self.idle and self.slots is not None:
@@ -151,9 +153,26 @@ class Subscription(Member):
     def announce(self, started: int, announced: int, *, confirms: bool) -> None:
         """Record which events the client may start."""
         if self._unstarted is not None:
+            if announced > self._unstarted.announced:
+                self.go_on()
             self._unstarted.announce(started, announced)
         if confirms:
             self._is_taking_back = False
+            self.wake()
+
+    def report_idle(self) -> None:
+        """Record that the client has a free handler and an empty buffer."""
+        self.idle = True
+        self.go_on()
+        self.wake()
+
+    def note_ack(self, *, is_like_worker: bool) -> None:
+        """Tell a worker from a consumer of batches, if its library is too old to declare slots.
+
+        A worker acks in the background, or commits one event at a time.
+        """
+        if self._is_assumed and self.slots is not None and self.slots.applies != is_like_worker:
+            self.slots.applies = is_like_worker
             self.wake()
 
     def requeue_unannounced(self) -> None:
@@ -166,7 +185,7 @@ class Subscription(Member):
         for group, run, attempt in leases:
             group.requeue_unstarted(self, [run], attempt)
         if self.slots is not None:
-            self.slots.slow_down()
+            self.slots.slow_down(sum(stop - start for _, (start, stop), _ in leases))
 
     def _groups(self) -> dict[int, Group]:
         groups = {
@@ -175,9 +194,19 @@ class Subscription(Member):
         return {index: group for index, group in groups.items() if group is not None}
 
     @override
-    def request_return(self, partition: int) -> None:
-        if not self.gone:
+    def take_back(self, partition: int, held: int, need: Need) -> None:
+        if self.gone or not self.cooperative:
+            return
+        if need is Need.ALL and self._answers:
+            self._serial += 1
+            self._send(Inquire(self.subscription, partition, self._serial, release=True))
+            return
+        for _ in range(1 if need is Need.HALF else held.bit_length()):  # Each returns a half.
             self._send(Reclaim(self.subscription, partition))
+
+    @override
+    def has_started(self, sent: int) -> bool:
+        return self._unstarted is not None and sent <= self._unstarted.announced
 
     @override
     def ask_leases(
@@ -239,7 +268,10 @@ class Subscription(Member):
 
 
 def _slots(request: Subscribe) -> Slots | None:
-    """Return a member's slots. Of older libraries, only workers allow for stalls by default."""
+    """Return a member's slots. Of older libraries, only workers allow for stalls by default.
+
+    Any other consumer that does so is found out by its first ack; see `Subscription.note_ack`.
+    """
     if request.slots is None and request.cooperative and request.stall_ms:
-        return Slots(_ASSUMED_SLOTS)
+        return Slots(_ASSUMED_SLOTS, ahead=MAX_CREDITS)
     return Slots(request.slots) if request.slots else None

@@ -139,6 +139,7 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         group = self._group(member, partition)
+        member.note_ack(is_like_worker=background)
         group.ack(decode_runs(runs), done, since_ms, member.id, awaited=not background)
 
     @operation(Action.CONSUME, _joined_group, m.Nack)
@@ -228,8 +229,7 @@ class SubscriptionOperations(BaseSession):
     def report_idle(self, subscription: int) -> None:
         """Record that a subscription has a free handler. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
-            member.idle = True
-            member.wake()
+            member.report_idle()
 
     @operation(Action.CONSUME, on_session, m.Starting)
     def announce_starts(

@@ -58,6 +58,7 @@ class TransactionOperations(BaseSession):
         leader = await self._partition(topic, partition)
         opened = leader.deliveries.opened_group(group)
         if opened and member and (member.topic, member.group) == (topic, group):
+            member.note_ack(is_like_worker=sum(stop - start for start, stop in runs) == 1)
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, since_ms)
 

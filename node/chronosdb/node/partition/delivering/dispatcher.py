@@ -552,7 +552,7 @@ class Dispatcher:
         """Ask busy members for their buffered events if other members have stayed idle."""
         for member in group.return_requests.due(group.pool.idle(2), now.monotonic_ms):
             if group.queue.in_flight(member.id):
-                group.request_return(member)
+                group.share_buffer(member)
         if group.return_requests.due_ms is not None:
             self._agenda.at(now.to_wall(group.return_requests.due_ms), group.host.wake)
         elif (

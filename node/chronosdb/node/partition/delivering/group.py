@@ -17,7 +17,8 @@ from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
-from chronosdb.node.partition.delivering.members import Member, ReturnRequests
+from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequests
+from chronosdb.node.partition.delivering.overtaking import OvertakingWatch
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
 from chronosdb.node.partition.reading.group_reader import GroupReader
@@ -103,8 +104,9 @@ class Group:
     return_requests: ReturnRequests = field(default_factory=ReturnRequests)
     #: The limits of a fair group's keys, if it has any.
     limiter: KeyLimiter | None = None
-    #: None unless the group has sent events only to free slots.
+    #: Both are None until the group has sent events to a worker.
     slot_keeper: SlotKeeper | None = None
+    overtaking: OvertakingWatch | None = None
     #: The arguments for creating `grace`. That is done on first use, so an idle group saves the
     #: memory.
     grace_rules: GraceRules = field(init=False)
@@ -165,7 +167,11 @@ class Group:
     def close(self, *, moves: bool = False) -> None:
         """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
         self.grace.close()
-        self._close_slots()
+        if self.slot_keeper is not None:
+            self.slot_keeper.close()
+            self.slot_keeper = None
+        if self.overtaking is not None:
+            self.overtaking.close()
         self.pool.forget(self.host.wake)
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
@@ -202,10 +208,10 @@ class Group:
     def wait_for_members(self, *, served: bool = False) -> None:
         """Have the group woken when a member can accept events again.
 
-        `served` says that this turn has sent some events. If the group fills only slots, partitions
-        compete for each free slot, so this one must then wait behind the others.
+        `served` says that this turn has sent some events. If workers are held to their slots,
+        partitions compete for each free one, so this one must then wait behind the others.
         """
-        if served and self.fills_only_slots:
+        if served and (self.fills_only_slots or (self.slot_keeper and self.pool.sole is None)):
             self.host.wake()  # The next turn starts to wait, after the other partitions have.
             return
         self.pool.when_ready(self.host.wake)
@@ -224,6 +230,10 @@ class Group:
         if self.gate is not None:
             self.gate.spend(self.queue, count)
         self.return_requests.add(member)
+        if self.overtaking is None and member.slots is not None and self.mode != "ordered":
+            self.overtaking = OvertakingWatch(self.host, self.queue, self.pool)
+        if self.overtaking is not None:
+            self.overtaking.add(member, count)
 
     def _mark(self, member: Member, frame: Deliver) -> bytes:
         """Return the suspicion level of each event in a frame, or empty bytes if all are 0.
@@ -249,7 +259,7 @@ class Group:
 
     @property
     def fills_only_slots(self) -> bool:
-        """Whether members are sent only the events that they can start soon; see `slots.py`.
+        """Whether the group enforces its members' slots; see `slots.py`.
 
         This applies to keyed, fair and rate-limited groups. There, an event that waits in a buffer
         would hold up its key, or start out of turn or faster than the rate.
@@ -259,8 +269,9 @@ class Group:
 
     def review_slots(self) -> None:
         """Let the members fill their buffers again, if the group's rate limit was removed."""
-        if self.slot_keeper is not None and not self.fills_only_slots:
-            self._close_slots()
+        keeper = self.slot_keeper
+        if keeper is not None and keeper.is_enforcing and not self.fills_only_slots:
+            keeper.is_enforcing = False
             for member in self.pool.members.values():
                 if member.slots is not None:
                     member.slots.is_enforced = False
@@ -268,31 +279,36 @@ class Group:
 
     def capacity(self, member: Member) -> int:
         """Return how many events to send to the member that `next_member` has just picked."""
-        if member.slots is None or not self.fills_only_slots:
+        if member.slots is None:
             return member.capacity()
-        member.slots.is_enforced = True
+        member.slots.is_shared = self.pool.sole is None
+        if self.fills_only_slots:
+            member.slots.is_enforced = True
         return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
 
     def count_slots(self, member: Member) -> None:
         """Count the leases that a member has just gained against its slots."""
-        if member.slots is not None and self.fills_only_slots:
+        if member.slots is not None:
             self.slot_keeper = self.slot_keeper or SlotKeeper(self.host, self.queue)
+            self.slot_keeper.is_enforcing = self.fills_only_slots
             self.slot_keeper.count(member)
 
-    def _close_slots(self) -> None:
-        if self.slot_keeper is not None:
-            self.slot_keeper.close()
-            self.slot_keeper = None
-
-    def request_return(self, member: Member) -> None:
-        """Ask a busy member to hand back buffered events.
+    def share_buffer(self, member: Member) -> None:
+        """Ask a busy member to hand back buffered events for an idle one.
 
         With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
         so that their keys can go on.
         """
-        member.request_return(self.host.partition)
+        self._take_back(member, Need.HALF)
         if self.limiter is not None and (positions := self._unstarted(member)):
             self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))
+
+    def _take_back(self, member: Member, need: Need) -> bool:
+        """Ask a member for its unstarted events, and return whether it may have any."""
+        held = self.queue.in_flight(member.id) if member.cooperative else 0
+        if held:
+            member.take_back(self.host.partition, held, need)
+        return held > 0
 
     def _unstarted(self, member: Member) -> set[int]:
         """Return a member's events that count against key limits, and have not started."""
@@ -316,12 +332,14 @@ class Group:
             and self.queue.in_flight(holder.id)
         ]
         for member in self.former:
-            member.request_return(self.host.partition)
+            self._take_back(member, Need.ALL)
         if pool is not self.pool:
             self.pool.forget(self.host.wake)
         self.pool = pool
         self.owner = pool.sole if self.mode == "ordered" else None
         self.joined = joined
+        if self.overtaking is not None:
+            self.overtaking.set_pool(pool)
         self.queue.present = pool.members
         if not pool.members:
             self.reader.release()
@@ -364,15 +382,15 @@ class Group:
     def empty_buffers(self) -> None:
         """Ask the members to return the events that no handler has started."""
         for member in self.pool.members.values():
-            held = self.queue.in_flight(member.id) if member.cooperative else 0
-            for _ in range(held.bit_length()):  # Each request returns half of the buffer.
-                member.request_return(self.host.partition)
+            held = self._take_back(member, Need.ALL)
             if held and self.mode == "ordered" and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 
     def release(self, member: Member, *, orderly: bool) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         self.return_requests.remove(member)
+        if self.overtaking is not None:
+            self.overtaking.remove(member)
         now_ms = self.host.clock.now_ms()
         if orderly or not member.cooperative:
             self.queue.release(member.id, now_ms)
@@ -401,6 +419,7 @@ class Group:
         if cause != "unstarted":
             self.resume(member, runs, attempt, since_ms)
         now_ms = self.host.clock.now_ms()
+        held = self.queue.in_flight(member.id)
         for run in runs:
             if cause == "crashed":
                 unit = self.host.unit()
@@ -409,10 +428,8 @@ class Group:
             else:
                 counts = True if cause == "interrupted" else None
                 self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
-        if member in self.former:
-            member.request_return(self.host.partition)  # Each request returns half of the buffer.
         if member.slots is not None:
-            member.slots.slow_down()
+            member.slots.slow_down(held - self.queue.in_flight(member.id))
         member.idle = False
         self.return_requests.add(member)
         self.host.wake()
@@ -446,6 +463,7 @@ class Group:
         `awaited` may wait for the partition's next commit.
         """
         end = self.host.committer.end_position if self.is_recovered else 0
+        self.pool.note_finished(member)
         acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
         # In a keyed group the key's next event waits for this commit, so the ack is always urgent.
         self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
@@ -521,6 +539,7 @@ class Group:
             self.queue.begin(start, stop, member.id, attempt, now)
             if self.queue.extend(start, stop, member.id, attempt, deadline_ms) != stop - start:
                 return False
+        self.pool.note_finished(member.id)
         return True
 
     def transacted(self, runs: Sequence[Run]) -> None:
@@ -562,6 +581,7 @@ class Group:
         self.resume(member, [(position, position + 1)], attempt, since_ms)
         now = self.host.clock.instant()
         self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
+        self.pool.note_finished(member.id)
         # A later correction would mistake a long delay from now for one from before the step.
         self.host.correct_retries(now.wall_ms)
         failures = self.queue.fail(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.slots import Slots
@@ -17,6 +18,17 @@ from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
 _REQUEST_AFTER_MS: Final = 100
+
+
+class Need(Enum):
+    """How many of a member's unstarted events the node wants back."""
+
+    #: The newer half of its buffer, which an idle member can run meanwhile.
+    HALF = auto()
+    #: Its whole buffer. What its application has prefetched stays.
+    BUFFER = auto()
+    #: Also the prefetched events, because none may start.
+    ALL = auto()
 
 
 class LeaseReport(NamedTuple):
@@ -47,10 +59,12 @@ class Member(Protocol):
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
-    #: Whether its application prefetches events, which it then cannot hand back.
+    #: Whether its application prefetches events, which it hands back only if none may start.
     reserves: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
+    #: The number of events that it has been sent.
+    sent: int = 0
     #: None if it may be sent as many events as it has credits, in any group.
     slots: Slots | None = None
 
@@ -73,6 +87,11 @@ class Member(Protocol):
         if self.on_ready is not None:
             self.on_ready(self)
 
+    def go_on(self) -> None:
+        """Note that the member has started or finished an event, and so is not stuck."""
+        if self.slots is not None and self.slots.lift_cap():
+            self.wake()
+
     def begin_lease(self, ack_timeout_ms: int) -> int:
         """Return how long the leases of the next delivery last, given the group's ack timeout."""
         return ack_timeout_ms
@@ -81,9 +100,13 @@ class Member(Protocol):
         """Send a frame of `count` events."""
         ...
 
-    def request_return(self, partition: int) -> None:
-        """Ask a cooperative member to release some of its buffered events of a partition."""
+    def take_back(self, partition: int, held: int, need: Need) -> None:
+        """Ask for those of the member's `held` events of a partition that have not started."""
         ...
+
+    def has_started(self, sent: int) -> bool:  # noqa: ARG002
+        """Tell whether the member is known to have started the first `sent` events that it got."""
+        return False
 
 
 class ReturnRequests:

@@ -27,6 +27,11 @@ class Pool:
         self._idle: OrderedDict[int, Member] = OrderedDict()
         #: The callbacks of the partitions that wait for a member with capacity, as an ordered set.
         self._waiting: dict[Callable[[], None], None] = {}
+        #: How often a member has reported that it has finished events.
+        self.finished = 0
+        #: The number of the latest delivery, and of the latest that is known to have started.
+        self.delivered = 0
+        self.started = 0
         for member in members:
             self.add(member)
 
@@ -75,6 +80,16 @@ class Pool:
         if (sole := self.sole) is not None:
             return [sole] if sole.idle and sole.capacity() > 0 else []
         return list(islice(_able(self._idle, only_idle=True), limit))
+
+    def has_other(self, member: Member) -> bool:
+        """Tell whether any member but this one has capacity."""
+        return any(other is not member for other in self.candidates())
+
+    def note_finished(self, member_id: int | None) -> None:
+        """Record that a member has acked or nacked events."""
+        self.finished += 1
+        if member_id in self.members:
+            self.members[member_id].go_on()
 
     def end_turn(self, member: Member) -> None:
         """Move a member that was sent events behind the others."""

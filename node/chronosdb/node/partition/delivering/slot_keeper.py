@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.delivering.host import Host
-from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.members import Member, Need
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.sched import GroupQueue
 
@@ -21,6 +21,8 @@ class SlotKeeper:
         self._queue = queue
         #: By id: the members that hold events of this partition, their slots, and how many.
         self._holders: dict[int, tuple[Member, Slots, int]] = {}
+        #: Whether the group enforces the slots.
+        self.is_enforcing = False
         queue.watch_members(self._freed)
 
     def count(self, member: Member) -> None:
@@ -32,11 +34,11 @@ class SlotKeeper:
         slots.held += held - counted
         if held:
             self._holders[member.id] = member, slots, held
-        if slots.held > slots.least:
+        if self.is_enforcing and slots.held > slots.least:
             self._host.agenda.after(_REVIEW_MS, self._review)
 
     def close(self) -> None:
-        """Free the slots, because the group no longer delivers here or needs no limit."""
+        """Free the slots, because the group no longer delivers here."""
         self._queue.watch_members(None)
         self._host.agenda.cancel(self._review)
         holders, self._holders = self._holders, {}
@@ -57,7 +59,8 @@ class SlotKeeper:
             self._holders[member_id] = member, slots, held
         else:
             del self._holders[member_id]
-        member.wake()
+        if slots.is_limiting:
+            member.wake()
 
     def _review(self) -> None:
         """Ask members to hand back the events that they will not start soon.
@@ -67,8 +70,9 @@ class SlotKeeper:
         """
         now_ms = self._host.clock.monotonic_ms()
         for member, slots, counted in list(self._holders.values()):
+            if not (self.is_enforcing and slots.applies):
+                continue
             if slots.has_surplus(now_ms):
-                for _ in range(counted.bit_length()):  # Each request returns half of the buffer.
-                    member.request_return(self._host.partition)
+                member.take_back(self._host.partition, counted, Need.BUFFER)
             elif slots.held > slots.least:
                 self._host.agenda.after(_REVIEW_MS, self._review)

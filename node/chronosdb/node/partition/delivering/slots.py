@@ -1,49 +1,70 @@
-"""Sends a member no more events than it can start soon (guarantee I30).
+"""Sends a worker no more events than it can start soon (guarantees I30 and I34).
+
+A member's *slots* are the number of handlers that it runs at the same time. It may hold an event
+for each, and also those that it will start in the next moments, so that it never waits for the
+network. How many these are is judged by what it has just finished.
 
 An event that waits in a member's buffer holds up its key in a keyed group. In a fair or
-rate-limited group, it would later start regardless of turns and rate. Such groups therefore fill
-only a member's *slots*: the number of handlers that it runs at the same time.
-
-A member with quick handlers is also sent the events that it will start in the next moments, so that
-it never waits for the network. If its handlers turn slow, it is asked to hand those events back.
+rate-limited group, it would later start regardless of turns and rate. Such groups *enforce* the
+slots even for an only member, and look ahead only briefly. In any other group they matter only
+where members share a partition. A member then keeps the best speed that it has shown, so that a
+burst finds it ready, until it has to hand events back; see `overtaking.py`.
 """
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
-#: A member may hold as many events as it has finished in this period and the one before, if that is
-#: more than its slots.
-_PERIOD_MS: Final = 50
+#: A member may hold as many events as it has finished in this period and the one before: if its
+#: slots are enforced, and otherwise.
+_ENFORCED_PERIOD_MS: Final = 50
+_PERIOD_MS: Final = 200
 
 
 class Slots:
     """How many events one member may hold in all partitions of this node.
 
     `least` is the number of slots that the member has declared. It may be too low, or the network
-    slow, so a member that reports a free handler is always sent more.
+    slow, so a member that reports a free handler is always sent more. `ahead` is how many more
+    it may hold before it has shown any speed.
     """
 
-    def __init__(self, least: int) -> None:
+    def __init__(self, least: int, ahead: int = 0) -> None:
         self.least = least
-        #: Whether the member's group limits it to its slots.
+        #: False if the member has turned out not to be a worker.
+        self.applies = True
         self.is_enforced = False
+        #: Whether other members could take its events.
+        self.is_shared = False
         self.held = 0
+        #: None unless the member is stuck: its handlers are busy, though perhaps with the events of
+        #: other topics or nodes. It may then hold no more than this.
+        self.cap: int | None = None
+        #: How often in a row it has been stuck for a whole rest.
+        self.rests = 0
         self._count = least
+        self._ahead = ahead
         #: The number of the current period, and the leases that ended in it and in the one before.
         self._period = 0
         self._ended = 0
         self._ended_before = 0
+
+    @property
+    def is_limiting(self) -> bool:
+        """Whether `room` applies, and not only the member's credits."""
+        return self.applies and (self.is_enforced or self.is_shared)
 
     def room(self, now_ms: float, *, is_idle: bool) -> int:
         """Return how many more events the member may be sent.
 
         A member that is idle although it is at its limit may be sent as many again as it holds.
         """
-        room = self._limit(now_ms) - self.held
+        cap = sys.maxsize if self.cap is None else self.cap
+        room = min(self._limit(now_ms), cap) - self.held
         if room > 0:
             return room
-        return self.held if is_idle else 0
+        return self.held if is_idle and self.cap is None else 0
 
     def has_surplus(self, now_ms: float) -> bool:
         """Tell whether the member may hold events that it will not start soon."""
@@ -56,32 +77,58 @@ class Slots:
 
         If it is idle at its limit, it has more slots than we assumed, so the estimate doubles.
         """
-        if self.held >= self._limit(now_ms):
+        if self.is_limiting and self.held >= self._limit(now_ms):
             self._count = 2 * self.held
 
     def end(self, count: int, now_ms: float) -> None:
         """Note that some of the member's leases have ended."""
         self.held -= count
-        period = int(now_ms // _PERIOD_MS)
+        period = self._period_at(now_ms)
         if period != self._period:
             self._ended_before = self._ended if period == self._period + 1 else 0
             self._ended = 0
             self._period = period
         self._ended += count
+        # One ended lease says nothing of the member's speed.
+        self._ahead = max(self._ahead, self._ended + self._ended_before - 1)
 
-    def slow_down(self) -> None:
+    def slow_down(self, returned: int) -> None:
         """Assume no more slots than the member still holds, because it has handed events back."""
         self._count = max(self.least, min(self._count, self.held))
-        self._ended = 0
-        self._ended_before = 0
+        self._ended = max(0, self._ended - returned)
+        if self.is_enforced:
+            self._ended = 0
+            self._ended_before = 0
+        self._ahead = max(0, self._ended + self._ended_before - 1)
+
+    def measure_again(self, now_ms: float) -> int:
+        """Go by the member's present speed, and return how often to halve its buffer for that.
+
+        Return 0 if it has no speed to speak of, or holds no more than that allows.
+        """
+        self._ahead = max(0, self._recently_ended(now_ms) - 1)
+        return (max(0, self.held - 1) // self._limit(now_ms)).bit_length() if self._ahead else 0
+
+    def lift_cap(self) -> bool:
+        """Stop taking the member to be stuck, and return whether it was."""
+        if self.cap is None:
+            return False
+        self.cap = None
+        self.rests = 0
+        return True
 
     def _limit(self, now_ms: float) -> int:
         """Return the most events that the member may hold: its slots, or more if it is quick."""
-        return max(self._count, self._recently_ended(now_ms))
+        if self.is_enforced:
+            return max(self._count, self._recently_ended(now_ms))
+        return self._count + self._ahead
 
     def _recently_ended(self, now_ms: float) -> int:
         """Count the leases that ended in the present period and the one before."""
-        age = now_ms // _PERIOD_MS - self._period
+        age = self._period_at(now_ms) - self._period
         if age == 0:
             return self._ended + self._ended_before
         return self._ended if age == 1 else 0
+
+    def _period_at(self, now_ms: float) -> int:
+        return int(now_ms // (_ENFORCED_PERIOD_MS if self.is_enforced else _PERIOD_MS))

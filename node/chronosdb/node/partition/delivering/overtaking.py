@@ -1,0 +1,185 @@
+"""Takes back the events that wait in one worker's buffer while others work (guarantee I34).
+
+A worker's count of events does not tell whether it will start them: its handlers may have turned
+slow, or be busy with the events of other topics or nodes. So this goes by how long they have
+waited. They are taken back only if there is a better place for them:
+
+- A delivery that was sent after them has started.
+- Another member has room.
+- The worker holds more than its slots, and some member has finished an event meanwhile.
+
+So nothing moves while all workers are in long jobs, or get to their events equally late.
+
+A worker that has stopped finishing events then *rests*, so that it is not sent the same ones again.
+The rest ends as soon as it starts or finishes an event, or is idle. But it may do none of that in
+this group, because it has none of its events. So after a while it is sent one, which waits for its
+next free handler.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from chronosdb.node.partition.delivering.host import Host
+from chronosdb.node.partition.delivering.members import Member, Need
+from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.slots import Slots
+from chronosdb.sched import GroupQueue
+
+#: How long a delivery may wait. One delivery of a member is watched at a time, so the next one can
+#: wait twice as long.
+_WAIT_MS: Final = 450
+_REVIEW_MS: Final = 50
+#: The first rest, which doubles up to `_DOUBLINGS` times while the member stays stuck.
+_REST_MS: Final = 1000
+_DOUBLINGS: Final = 4
+#: A member that runs events of the group rests this many times as long, since it will report back.
+_RUNNING_FACTOR: Final = 4
+
+
+class _Delivery(NamedTuple):
+    """A delivery's time, its number in the pool, and `Member.sent` and `Pool.finished` after it."""
+
+    at_ms: int
+    number: int
+    sent: int
+    finished: int
+
+
+@dataclass(slots=True)
+class _Buffer:
+    """A member that may have unstarted events of this partition."""
+
+    member: Member
+    slots: Slots
+    watched: _Delivery
+    latest: _Delivery
+    #: The number of events that followed the watched delivery.
+    later: int = 0
+
+
+class _Rest(NamedTuple):
+    member: Member
+    slots: Slots
+    since_ms: int
+    #: The partition's count of sent events at which other members have the returned ones.
+    until_sent: int
+
+
+class OvertakingWatch:
+    """Watches the deliveries of one partition to the workers of a group."""
+
+    def __init__(self, host: Host, queue: GroupQueue, pool: Pool) -> None:
+        self._host = host
+        self._queue = queue
+        self._pool = pool
+        self._sent = 0
+        #: Both by the member's id.
+        self._buffers: dict[int, _Buffer] = {}
+        self._rests: dict[int, _Rest] = {}
+
+    def add(self, member: Member, count: int) -> None:
+        """Record that a member was sent `count` events."""
+        self._sent += count
+        pool = self._pool
+        pool.delivered += 1
+        if member.slots is None:  # It does not say when it starts them.
+            pool.started = pool.delivered
+            return
+        now_ms = self._host.clock.monotonic_ms()
+        delivery = _Delivery(now_ms, pool.delivered, member.sent, pool.finished)
+        if (buffer := self._buffers.get(member.id)) is None:
+            self._buffers[member.id] = _Buffer(member, member.slots, delivery, delivery)
+            self._schedule()
+        else:
+            buffer.latest = delivery
+            buffer.later += count
+
+    def remove(self, member: Member) -> None:
+        """Forget a member that has left the group."""
+        self._buffers.pop(member.id, None)
+        self._rests.pop(member.id, None)
+
+    def set_pool(self, pool: Pool) -> None:
+        """Note that the group's members have changed. Nobody can overtake an only member."""
+        self._pool = pool
+        if pool.sole is not None and pool.sole.slots is not None:
+            pool.sole.slots.is_shared = False
+            pool.sole.slots.lift_cap()
+            pool.sole.wake()
+        self._schedule()
+
+    def close(self) -> None:
+        """End the rests, because the group no longer delivers here."""
+        self._host.agenda.cancel(self._review)
+        for rest in self._rests.values():
+            rest.member.go_on()
+        self._rests.clear()
+        self._buffers.clear()
+
+    def _schedule(self) -> None:
+        if self._rests or (self._buffers and len(self._pool.members) > 1):
+            self._host.agenda.after(_REVIEW_MS, self._review, _REVIEW_MS)
+
+    def _review(self) -> None:
+        now_ms = self._host.clock.monotonic_ms()
+        for rest in list(self._rests.values()):
+            self._review_rest(rest, now_ms)
+        for buffer in list(self._buffers.values()) if len(self._pool.members) > 1 else ():
+            self._review_buffer(buffer, now_ms)
+        self._schedule()
+
+    def _review_buffer(self, buffer: _Buffer, now_ms: int) -> None:
+        """Take a member's events back if they are being overtaken; forget it once it has none."""
+        member = buffer.member
+        slots = buffer.slots
+        pool = self._pool
+        held = self._queue.in_flight(member.id)
+        if not (held and slots.applies) or member.has_started(buffer.latest.sent):
+            pool.started = max(pool.started, buffer.latest.number)
+            del self._buffers[member.id]
+            return
+        if held <= buffer.later or member.has_started(buffer.watched.sent):
+            pool.started = max(pool.started, buffer.watched.number)
+            buffer.watched = buffer.latest
+            buffer.later = 0
+        watched = buffer.watched
+        if now_ms >= watched.at_ms + _WAIT_MS and (
+            pool.started > watched.number
+            or (slots.held > slots.least and pool.finished > watched.finished)
+            or pool.has_other(member)
+        ):
+            self._take_back(buffer, held, now_ms)
+
+    def _take_back(self, buffer: _Buffer, held: int, now_ms: int) -> None:
+        """Take a member's buffer, but leave a quick member enough to go on with."""
+        member = buffer.member
+        slots = buffer.slots
+        if halvings := slots.measure_again(now_ms):
+            buffer.watched = buffer.latest = buffer.latest._replace(at_ms=now_ms)
+            buffer.later = 0
+            for _ in range(halvings):
+                member.take_back(self._host.partition, held, Need.HALF)
+        else:
+            del self._buffers[member.id]
+            slots.cap = 0
+            self._rests[member.id] = _Rest(member, slots, now_ms, self._sent + held)
+            member.take_back(self._host.partition, held, Need.BUFFER)
+
+    def _review_rest(self, rest: _Rest, now_ms: int) -> None:
+        """Let a member have one more event, if its rest is over.
+
+        A member that runs none of the group's events cannot report that it has finished one. So it
+        rests only until other members have what it has returned.
+        """
+        member, slots, since_ms, until_sent = rest
+        if slots.cap == 0:
+            rest_ms = _REST_MS << min(slots.rests, _DOUBLINGS)
+            is_due = now_ms >= since_ms + rest_ms * (_RUNNING_FACTOR if slots.held else 1)
+            if not (is_due or (self._sent >= until_sent and not slots.held)):
+                return
+            slots.rests += is_due
+            slots.cap = slots.held + 1
+            member.wake()
+        del self._rests[member.id]

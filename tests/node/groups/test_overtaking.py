@@ -1,0 +1,199 @@
+"""No event waits in a busy worker while others work (I34). Real workers run in virtual time."""
+
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.client import Event, Worker
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.wire import messages as m
+from tests.node.groups.test_keyed import ids, publish
+
+LONG_S = 200
+
+
+class Fleet:
+    """Workers whose jobs sleep for as many seconds as their payload says."""
+
+    def __init__(self, machine, stack):
+        self._machine = machine
+        self._stack = stack
+        #: When each job started, by its id.
+        self.starts = {}
+
+    async def handle(self, event):
+        assert event.attempt == 1
+        assert event.message_id not in self.starts
+        self.starts[event.message_id] = trio.current_time()
+        await trio.sleep(float(event.payload))
+
+    async def add(self, *topics, **options):
+        """Start a worker with one slot. Its first topic is the most urgent."""
+        worker = Worker(concurrency=1 if len(topics) > 1 else None, grace=0)
+        for place, topic in enumerate(topics or ["t"]):
+            worker.handler(topic, group="g", priority=-place, **options)(self.handle)
+        db = await self._stack.enter_async_context(self._machine.library())
+        await self._stack.enter_async_context(worker.running(db))
+
+    def longest_overtaken_s(self, count):
+        """Return the longest time from the start of a later job to that of an earlier one."""
+        times = [self.starts[str(n)] for n in range(count)]
+        return max(time_s - min(times[n:]) for n, time_s in enumerate(times))
+
+
+@asynccontextmanager
+async def fleet_of(machine):
+    async with AsyncExitStack() as stack:
+        yield Fleet(machine, stack)
+
+
+def jobs(seconds, prefix=""):
+    return [
+        Event(payload=str(one).encode(), message_id=f"{prefix}{n}") for n, one in enumerate(seconds)
+    ]
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The size of each delivery."""
+    counts = []
+    deliver = Subscription.deliver
+
+    def counting(self, message, count):
+        counts.append(count)
+        deliver(self, message, count)
+
+    monkeypatch.setattr(Subscription, "deliver", counting)
+    return counts
+
+
+@pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
+async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
+    async with fleet_of(node) as fleet:
+        for _ in range(3):
+            await fleet.add(mode=mode)
+        await db.publish_many("t", jobs(LONG_S if n in {0, 300} else 0.02 for n in range(600)))
+        await trio.sleep(15)
+        assert fleet.longest_overtaken_s(600) < 1.2
+
+
+async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
+    await nodes.topic(partitions=3)
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        await fleet.add()
+        await db.publish_many("t", jobs([LONG_S], "long"))
+        await trio.sleep(1)
+        await fleet.add()
+        await db.publish_many("t", jobs([0.1] * 60))
+        await trio.sleep(7)
+        assert len(fleet.starts) == 61
+
+
+async def test_an_urgent_event_leaves_a_worker_that_is_busy_with_another_topic(node, db):
+    await db.create_topic("urgent")
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([LONG_S] + [0.2] * 100))
+        await trio.sleep(2)
+        for n in range(6):
+            await db.publish("urgent", "0", message_id=f"urgent{n}")
+            await trio.sleep(1)
+            assert f"urgent{n}" in fleet.starts
+
+
+async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
+    await db.create_topic("urgent")
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([20] * 9))
+        await trio.sleep(2)
+        await db.publish_many("urgent", jobs([1] * 4, "urgent"))
+        await trio.sleep(23)
+        assert sum(name.startswith("urgent") for name in fleet.starts) == 4
+
+
+async def test_nothing_moves_while_all_workers_are_in_long_jobs(node, db, sent):
+    async with fleet_of(node) as fleet:
+        for _ in range(3):
+            await fleet.add()
+        await db.publish_many("t", jobs([LONG_S] * 900))
+        await trio.sleep(10)
+        assert len(fleet.starts) == 3
+        sent.clear()
+        await trio.sleep(100)
+        assert not sent
+
+
+async def test_quick_workers_get_each_event_once(node, db, sent):
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await db.publish_many("t", jobs([0.001] * 2000))
+        await trio.sleep(1.2)
+        assert len(fleet.starts) == 2000
+        assert sum(sent) == 2000
+
+
+async def test_an_only_worker_keeps_its_buffer(node, db, sent):
+    async with fleet_of(node) as fleet:
+        await fleet.add()
+        await db.publish_many("t", jobs([1] * 9))
+        await trio.sleep(10)
+        assert sent == [9]
+
+
+async def test_a_burst_finds_quick_workers_ready(node, db, sent):
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        for burst in "ab":
+            sent.clear()
+            await db.publish_many("t", jobs([0.001] * 400, burst))
+            await trio.sleep(60)
+        assert len(sent) < 5
+
+
+async def test_workers_that_keep_pace_keep_their_next_urgent_event(node, db):
+    await db.create_topic("urgent")
+    await db.publish_many("urgent", jobs([1] * 30, "urgent"))
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+            await trio.sleep(0.3)
+        await trio.sleep(3)
+        await db.publish_many("t", jobs([LONG_S] * 9))
+        await trio.sleep(10)
+        assert "0" not in fleet.starts
+
+
+@pytest.mark.parametrize("rate", [1, 2])
+async def test_workers_with_a_rate_of_their_own_reach_it(node, db, rate):
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add(rate=rate)
+        await db.publish_many("t", jobs([0] * 200))
+        await trio.sleep(29.9)
+        assert len(fleet.starts) == 2 * 30 * rate
+
+
+async def test_a_consumer_of_batches_keeps_its_buffer_beside_a_worker(node, db):
+    async with db.consume("t", group="g", mode="shared", credits=50) as events:
+        await db.publish_many("t", jobs([0.1] * 200))
+        async with fleet_of(node) as fleet:
+            await fleet.add()
+            await trio.sleep(5)
+            assert len(await events.poll()) == 50
+
+
+@pytest.mark.parametrize(("background", "count"), [(False, 92), (True, 8)])
+async def test_an_older_client_is_a_worker_only_if_it_acks_like_one(client, background, count):
+    await publish(client, *(f"a{n}" for n in range(100)))
+    options = {"cooperative": True, "stall_ms": 60_000}
+    await client.call(m.Subscribe(0, 1, "t", "g", "fair", "earliest", 256, "o", **options).numbered)
+    assert len(ids(await client.drain(20))) == 8
+    runs = memoryview((0).to_bytes(8, "little") + (8).to_bytes(8, "little"))
+    await client.call(m.Ack(0, 1, 0, runs, 0, background).numbered)
+    assert len(ids(await client.drain(20))) == count
