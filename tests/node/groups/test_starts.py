@@ -249,3 +249,18 @@ async def test_a_consumer_goes_on_after_the_nodes_clock_has_stepped_back(node, d
             event = await events.receive(1)
             assert event.attempt == 1
             await event.ack()
+
+
+@pytest.mark.parametrize(("group", "topic"), [("celery", "t__p3"), ("django", "t.high")])
+async def test_a_priority_is_paused_with_its_queue(db, group, topic):
+    await db.create_group("t", group)
+    await db.pause_group("t", group, reason="the provider is down")
+    await db.create_topic(topic)
+    await db.create_group(topic, group, mode="fair")
+    await db.publish(topic, b"", message_id="a")
+    assert await count_starts(db, topic, group) == 0
+    assert (await db.group(topic, group)).controls.pause_reason == "the provider is down"
+    assert (await db.story(topic, "a")).of(group).paused
+    assert (await db.resume_group(topic, group)).paused
+    await db.resume_group("t", group)
+    assert await count_starts(db, topic, group) == 1

@@ -449,6 +449,11 @@ class Broker:
         self.topic(topic)
         return groups_of(self._metadata.view.groups, topic)
 
+    @property
+    def all_groups(self) -> Mapping[tuple[str, str], GroupInfo]:
+        """The metadata of all groups, by topic and name."""
+        return self._metadata.view.groups
+
     def group(self, topic: str, name: str) -> GroupInfo:
         """Return a group's metadata; raise NotFound if there is no such topic or group."""
         info = self._metadata.view.groups.get((self.topic(topic).name, name))

@@ -29,6 +29,7 @@ from chronosdb.node.events.outcomes import (
     settled_state,
 )
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.controls import in_force
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.reading.fetcher import READ_BYTES
@@ -79,7 +80,9 @@ class Stories:
         if firing is None:
             return m.StoryReply(NO_REQUEST, event)
         stored, row, _ = await leader.events.one(found.offset)
-        groups = self._broker.groups(leader.id.topic)
+        groups = [
+            in_force(info, self._broker.all_groups) for info in self._broker.groups(leader.id.topic)
+        ]
         modes = {info.group: info.mode for info in groups}
         paused = {info.group for info in groups if info.paused_ms}
         trails = {}
@@ -158,6 +161,7 @@ class Stories:
         group = request.group
         empty = memoryview(b"")
         info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
+        info = in_force(info, self._broker.all_groups)
         positions = _active(leader, request)
         if not positions:
             return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)

@@ -25,12 +25,11 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.controls import controls_of, with_queue_limits
+from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.groups.leaders import request_leaders
 from chronosdb.node.groups.local import LocalGroups
-from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
@@ -90,7 +89,7 @@ class GroupAdmin:
         await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
         partitions = self._broker.topic(topic).partitions
-        groups = [self._in_force(info) for info in self._broker.groups(topic)]
+        groups = [in_force(info, self._broker.all_groups) for info in self._broker.groups(topic)]
         return merge.summaries(groups, partitions, parts.values())
 
     async def describe(self, topic: str, name: str) -> m.GroupInfo:
@@ -100,7 +99,7 @@ class GroupAdmin:
             NotFound: no such topic or group.
             ChronosError: no node could describe it, for example because of a corrupt record.
         """
-        info = self._in_force(await self._lookup(topic, name))
+        info = in_force(await self._lookup(topic, name), self._broker.all_groups)
         replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
         parts = {node: reply.group for node, reply in replies.items()}
         if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
@@ -108,13 +107,6 @@ class GroupAdmin:
             controls = controls_of(info)
             return replace(part, mode=info.mode, created_ms=info.created_ms, controls=controls)
         return merge.group(info, self._broker.topic(topic).partitions, parts)
-
-    def _in_force(self, info: GroupInfo) -> GroupInfo:
-        """Return a group with the limits that it has from its queue, if it is a priority of one."""
-        with suppress(NotFound):
-            queue = self._broker.group(queue_topic(info.topic, info.group), info.group)
-            return with_queue_limits(info, queue)
-        return info
 
     async def reset(
         self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool

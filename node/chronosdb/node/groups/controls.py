@@ -15,6 +15,8 @@ from chronosdb.common.controls import RATES, check_controls
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.leaders import request_leaders
+from chronosdb.node.groups.priority_topics import queue_topic
+from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
@@ -54,10 +56,16 @@ def controls_of(info: GroupInfo) -> GroupControls:
     )
 
 
-def with_queue_limits(info: GroupInfo, queue: GroupInfo) -> GroupInfo:
-    """Give a priority of a Celery or Django queue those of the queue's limits that it lacks."""
-    if queue is info:
+def in_force(info: GroupInfo, groups: Mapping[GroupKey, GroupInfo]) -> GroupInfo:
+    """Return a group with the controls that apply to it.
+
+    A priority of a Celery or Django queue has the queue's pause and limits, unless it has its own.
+    """
+    topic = queue_topic(info.topic, info.group)
+    if topic == info.topic or (queue := groups.get((topic, info.group))) is None:
         return info
+    if not info.paused_ms:
+        info = replace(info, paused_ms=queue.paused_ms, pause_reason=queue.pause_reason)
     names = _LIMITS | KEY_CONTROLS if info.mode == "fair" else _LIMITS
     limits = {name: value for name, value in queue.controls.items() if name in names}
     return replace(info, controls={**limits, **info.controls})
@@ -161,7 +169,7 @@ class ControlAdmin:
         after = self._broker.group(command.topic, command.group)
         if controls_of(after) != controls_of(before):
             logger.info("group %s of topic %s was %s", command.group, command.topic, what)
-        return controls_of(after)
+        return controls_of(in_force(after, self._broker.all_groups))
 
     async def _begin(self, request: f.BeginGroup) -> None:
         count = self._broker.topic(request.topic).partitions

@@ -18,7 +18,7 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import QUOTA
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.controls import controls_of, with_queue_limits
+from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.metadata import Metadata
@@ -111,7 +111,7 @@ class ControlEnforcer:
         before, self._seen = self._seen, groups
         for key in self._affected(groups.changed_items(before)):
             if (info := groups.get(key)) is not None:
-                info = with_queue_limits(info, groups.get((queue_topic(*key), key[1]), info))
+                info = in_force(info, groups)
             if info is not None and (info.controls or info.paused_ms):
                 self._controlled[key] = info
             elif self._controlled.pop(key, None) is None:

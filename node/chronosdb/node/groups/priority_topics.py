@@ -1,6 +1,6 @@
 """The topics in which Celery and Django keep a queue's tasks of other priorities.
 
-A node needs to know them, because a queue's limits also apply to its priorities.
+A node needs to know them, because a queue's pause and limits also apply to its priorities.
 """
 
 from __future__ import annotations
