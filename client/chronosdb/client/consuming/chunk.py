@@ -37,6 +37,7 @@ class Chunk:
         "end",
         "handed",
         "has_moved",
+        "is_recalled",
         "lease_s",
         "marks",
         "nbytes",
@@ -71,6 +72,8 @@ class Chunk:
         #: Set once the leases have moved to another node or connection. Only the events that had
         #: started keep theirs.
         self.has_moved = False
+        #: Set before the event loop gives up the reserved events, which other threads may be starting.
+        self.is_recalled = False
         self.partition = message.partition
         self.sent_ms = message.sent_ms
         #: The group's generation. Acks carry it, so that they do not count after a group reset.
@@ -131,6 +134,10 @@ class Chunk:
         """Return the indices of the events that the application has and has not settled."""
         marks = self.marks[: self.handed]
         return [i for i, mark in enumerate(marks) if mark == OPEN and i not in self.claiming]
+
+    def unstarted(self) -> list[int]:
+        """Return the indices of the reserved events that still have their leases."""
+        return [index for index in sorted(self.reserved) if self.marks[index] == OPEN]
 
     def is_leased(self, index: int) -> bool:
         """Tell whether an event is unsettled, and its lease is not known to have ended."""

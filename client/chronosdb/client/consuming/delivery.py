@@ -8,6 +8,8 @@ from itertools import accumulate
 from types import TracebackType
 from typing import Protocol, Self, overload
 
+import anyio
+
 from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.outcomes import Verdict, verdict
@@ -16,6 +18,7 @@ from chronosdb.common.arguments import span_ms
 from chronosdb.wire.errors import ChronosError, LeaseLost
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_EXTEND_MS
+from chronosdb.wire.messages import ReleaseCause
 
 
 class Settler(Protocol):
@@ -45,7 +48,7 @@ class Settler(Protocol):
         Return LeaseLost errors for events that this consumer no longer holds.
         """
 
-    def release(self, event: Slice, reason: str) -> None:
+    def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
         """Return a delivery to the group. A node too old for that gets a nack with `reason`."""
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
@@ -120,36 +123,41 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """Begin the work on an event from `poll(reserve=True)`, and return whether to go on.
 
         It returns False, and gives the event up, if the lease has ended, as it does with a lost
-        connection. Another consumer may then have the event.
+        connection, a pause or a withdrawal, or if the event has expired.
 
         With `ack`, the event is first acknowledged on condition that its lease still holds, so only
         one consumer ever starts it. If no node answers within the client's timeout, the work may
         start too, and the ack is retried in the background.
         """
-        if not self._chunk.is_leased(self._index):
+        chunk = self._chunk
+        if not chunk.is_leased(self._index):
             self._settler.release(self._slice, "released")
+            return False
+        if self._index in chunk.reserved and chunk.has_expired(self._index, anyio.current_time()):
+            self._settler.release(self._slice, "released", "unstarted")
             return False
         if ack:
             return await self._settler.ack_if_leased(self._slice)
-        return self._start_locally() or await self._settler.claim(self._slice)
+        return self._start_locally(is_unexpired=True) or await self._settler.claim(self._slice)
 
-    def _start_locally(self) -> bool:
+    def _start_locally(self, *, is_unexpired: bool = False) -> bool:
         """Start the event if that needs no request to the node, and return whether it started.
 
-        This may be called from any thread.
+        This may be called from any thread. Only the event loop can tell that it `is_unexpired`.
         """
         chunk = self._chunk
         index = self._index
         is_reserved = index in chunk.reserved
         needs_claim = is_reserved and any(chunk.suspicion[index : index + 1])
-        if needs_claim or not chunk.is_leased(index):
+        may_expire = is_reserved and not is_unexpired and chunk.batch.expires(index) is not None
+        if needs_claim or may_expire or not chunk.is_leased(index):
             return False
         if is_reserved and chunk.starts and not chunk.starts.try_start(chunk.number + index):
             return False
         chunk.reserved.discard(index)
-        # The event loop may be giving up the reserved events just now, in `Inbox.move`. Only the
-        # loop can tell whether this one was among them, so let the caller ask there.
-        return not (is_reserved and chunk.has_moved)
+        # The event loop may be giving up the reserved events just now, in `Inbox._give_up`. Only
+        # the loop can tell whether this one was among them, so let the caller ask there.
+        return not (is_reserved and chunk.is_recalled)
 
     async def ack(self) -> None:
         """Acknowledge the event so that it is not delivered to this group again.

@@ -148,17 +148,14 @@ class Inbox:
 
         Return the seconds that are left of each moved lease, by the index of its event.
         """
-        # Set this first, because another thread may be starting a reserved event.
-        chunk.has_moved = True
+        chunk.has_moved = chunk.is_recalled = True
         if chunk.handed < chunk.end:
             self._release_from(chunk, chunk.handed)
-        unstarted = [i for i in sorted(chunk.reserved | chunk.claiming) if chunk.marks[i] == OPEN]
-        chunk.release(unstarted, "unstarted")
+        self._give_up(chunk, chunk.reserved | chunk.claiming)
         chunk.attachment = attachment
         self.leases.orphans.add(chunk)
-        lost = sum(chunk.lose(index, index + 1) for index in unstarted)
         kept = dict(self.leases.remaining(chunk, attachment.connection.received_s))
-        lost += sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
+        lost = sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
         self._free(chunk, lost)
         return kept
 
@@ -183,14 +180,22 @@ class Inbox:
             keep -= kept
             self._release_from(chunk, chunk.handed + kept)
 
-    def buffered(self, account: NodeCredits, partition: int) -> list[Run]:
-        """Return the positions of the buffered events that came from one node and partition."""
+    def recall(self, partition: int) -> None:
+        """Return all of a partition's unstarted events to the group, even the reserved ones."""
+        self.share(partition, keep_half=False)
+        for chunk in self.leases:
+            if chunk.partition == partition and chunk.reserved:
+                chunk.is_recalled = True
+                self._give_up(chunk, chunk.reserved)
+
+    def unstarted(self, account: NodeCredits, partition: int) -> list[Run]:
+        """Return the positions of the buffered and reserved events of one node and partition."""
         return runs_of(
             [
-                position
-                for chunk in self._chunks
+                chunk.positions[index]
+                for chunk in self.leases
                 if chunk.partition == partition and chunk.account is account
-                for position in chunk.positions[chunk.handed : chunk.end]
+                for index in (*chunk.unstarted(), *range(chunk.handed, chunk.end))
             ]
         )
 
@@ -380,6 +385,12 @@ class Inbox:
         if self._isolated is not None:
             self._isolated = None
             self._isolation.release()
+
+    def _give_up(self, chunk: Chunk, indices: set[int]) -> None:
+        """Release events that have left the buffer and not started, so that they never start."""
+        unstarted = [index for index in sorted(indices) if chunk.marks[index] == OPEN]
+        chunk.release(unstarted, "unstarted")
+        self._free(chunk, sum(chunk.lose(index, index + 1) for index in unstarted))
 
     def _release_from(self, chunk: Chunk, start: int) -> None:
         """Return a chunk's buffered events from index `start` on to the group."""

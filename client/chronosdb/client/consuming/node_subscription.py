@@ -227,12 +227,12 @@ class NodeSubscription:
             self.return_credits()
 
     def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
-        """Tell the node which events are buffered, after releasing them if it asks for that."""
+        """Tell the node which events have not started, after releasing them if it asks for that."""
         if inquiry.release:
-            self._inbox.share(inquiry.partition, keep_half=False)
+            self._inbox.recall(inquiry.partition)
             self._inbox.maybe_idle.set()
             self.return_credits()
-        buffered = self._inbox.buffered(self.account, inquiry.partition)
+        buffered = self._inbox.unstarted(self.account, inquiry.partition)
         attachment.report_buffered(inquiry.serial, buffered)
 
     async def _is_lagging(self, error: ChronosError) -> bool:

@@ -29,6 +29,7 @@ from chronosdb.common.arguments import check_count, check_credits, span_ms
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CREDITS, MAX_DELAY_MS
+from chronosdb.wire.messages import ReleaseCause
 
 logger = logging.getLogger(__name__)
 
@@ -291,11 +292,11 @@ class Subscription:
                 raise
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
 
-    def release(self, event: Slice, reason: str) -> None:
+    def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""
         chunk, index, _ = event
         if chunk.attachment.cooperative:
-            self._inbox.release(chunk, (index,), "interrupted")
+            self._inbox.release(chunk, (index,), cause)
         elif chunk.marks[index] == OPEN:
             self.nack_soon((event,), reason)
         self._settle((event,))

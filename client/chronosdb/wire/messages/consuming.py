@@ -279,7 +279,7 @@ class Reclaim(Message, frozen=True, array_like=True, tag=125):
 
 
 class Inquire(Message, frozen=True, array_like=True, tag=339):
-    """Ask a client which events of a partition wait in its buffer, or to `release` them all."""
+    """Ask a client which events of a partition it has not started, or to `release` them all."""
 
     subscription: SubscriptionId
     partition: PartitionId
