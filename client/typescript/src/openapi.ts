@@ -996,6 +996,7 @@ export interface components {
          *         failures: The last ten failed attempts, oldest first.
          *         paused: Whether the group is paused, so that it starts no attempt.
          *         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
+         *         held_by: What else keeps the group from being sent it now, such as "limit" or "split".
          */
         GroupOutcome: {
             /** @description The consumer group's name. */
@@ -1021,6 +1022,8 @@ export interface components {
             paused: boolean;
             /** @description Whether the event waits, and its key is at its limit. */
             key_limited: boolean;
+            /** @description What else keeps the group from being sent the event now, or null. */
+            held_by: string | null;
         };
         /**
          * WorkerInfo

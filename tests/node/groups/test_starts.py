@@ -264,3 +264,26 @@ async def test_a_priority_is_paused_with_its_queue(db, group, topic):
     assert (await db.resume_group(topic, group)).paused
     await db.resume_group("t", group)
     assert await count_starts(db, topic, group) == 1
+
+
+async def test_a_story_says_that_an_event_waits_for_the_groups_limit(db):
+    await limited(db, concurrency=1)
+    for name in "ab":
+        await db.publish("t", b"", message_id=name)
+    async with db.consume("t", group="g", mode="fair") as events:
+        running = await anext(events)
+        await trio.sleep(1)
+        assert (await db.story("t", "a")).of("g").held_by is None
+        assert (await db.story("t", "b")).of("g").held_by == "limit"
+        await running.ack()
+        await trio.sleep(1)
+        assert (await db.story("t", "b")).of("g").held_by is None
+
+
+async def test_a_story_says_that_an_event_waits_for_an_earlier_one(db):
+    await db.publish("t", b"")
+    async with db.consume("t", group="g", credits=1) as events:
+        await anext(events)
+        await db.publish("t", b"", message_id="b")
+        await db.update_group("t", "g", rate=100)
+        assert (await db.story("t", "b")).of("g").held_by == "order"

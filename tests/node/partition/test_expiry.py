@@ -56,7 +56,7 @@ async def test_a_retry_that_comes_due_during_a_sweep_waits_without_turns(node, c
         turns.append(None)
         return len(turns) < 100
 
-    partition.deliveries.may_send = may_send
+    partition.deliveries.holds.may_send = may_send
     group.is_sweeping = True
     await node.wait(100)
     assert len(turns) < 5

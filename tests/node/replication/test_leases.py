@@ -24,17 +24,17 @@ async def test_a_leader_without_a_lease_commits_but_does_not_serve(two) -> None:
     assert two["a"].life is not None
     two["a"].life.lease.set(held=False)
     assert two["a"].replica_manager.leading(FIRST) is None
-    assert not leader.deliveries.may_send()
+    assert not leader.deliveries.holds.may_send()
     assert await publish(leader, "under way") == Placement(0)
     two["a"].life.lease.set(held=True)
     assert two["a"].replica_manager.leading(FIRST) is leader
-    assert leader.deliveries.may_send()
+    assert leader.deliveries.holds.may_send()
 
 
 async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
     leader = await two.leader()
     looked = 0
-    may_send = leader.deliveries.may_send
+    may_send = leader.deliveries.holds.may_send
 
     def counted() -> bool:
         nonlocal looked
@@ -42,7 +42,7 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
         assert looked < 100, "busy"
         return may_send()
 
-    leader.deliveries.may_send = counted
+    leader.deliveries.holds.may_send = counted
     await await_callback(partial(leader.create_group, "g", "earliest"))
     leader.deliveries.open_group("g", RetryPolicy(ack_timeout_ms=5000))
     request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)

@@ -30,6 +30,8 @@ def summary(outcome: GroupOutcome) -> str:
         parts.append("the group is paused")
     if outcome.key_limited:
         parts.append("waits for its key's limit")
+    if outcome.held_by is not None:
+        parts.append(f"held by: {outcome.held_by}")
     return ", ".join(parts)
 
 

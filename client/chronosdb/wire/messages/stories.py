@@ -72,6 +72,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         failures: The last ten failed attempts, oldest first.
         paused: Whether the group is paused, so that it starts no attempt.
         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
+        held_by: What else keeps the group from being sent it now, such as "limit" or "split".
     """
 
     group: str
@@ -84,6 +85,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     failures: list[FailedAttempt] = field(default_factory=list)
     paused: bool = False
     key_limited: bool = False
+    held_by: str | None = None
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):

@@ -10,6 +10,7 @@ from msgspec.structs import astuple, replace
 
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.events.holders import Holders
+from chronosdb.node.partition.delivering.holds import Hold
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
@@ -115,6 +116,10 @@ class OutcomeReader:
             and expires_ms <= self._now.wall_ms
         ):
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
+        if outcome.state != "running" and outcome.worker is None:
+            hold = leader.deliveries.hold(group, position)
+            if hold is not None and hold is not Hold.PAUSE:  # The metadata tells of a pause.
+                outcome = replace(outcome, held_by=hold.value)
         if isinstance(queue, FairQueue) and outcome.state != "running":
             is_queued = not queue.leases(position, position + 1)
             is_limited = is_queued and queue.is_at_limit(key, self._now.monotonic_ms)

@@ -43,7 +43,7 @@ class Standstill:
         self.log_end: LogEnd | None = None
         self._is_sealing = False
         self._has_ended = False
-        deliveries.sender.holds_all = True
+        deliveries.holds.is_splitting = True
         self.empty_buffers()
 
     def empty_buffers(self) -> None:
@@ -78,7 +78,7 @@ class Standstill:
         """Let the partition write and deliver again."""
         self._has_ended = True
         self._committer.seal(False)
-        self._deliveries.sender.holds_all = False
+        self._deliveries.holds.is_splitting = False
         self._deliveries.wake()
 
     def _reached(self, error: ChronosError | None) -> None:

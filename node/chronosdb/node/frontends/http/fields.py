@@ -182,6 +182,7 @@ _STORIES: Final = {
     "FailedAttempt.reason": "Why the attempt failed.",
     "GroupEvent.outcome": "What the group is doing with the event.",
     "GroupOutcome.attempt": "The running attempt, or the next one of a retry; otherwise 0.",
+    "GroupOutcome.held_by": "What else keeps the group from being sent the event now, or null.",
     "GroupOutcome.key_limited": "Whether the event waits, and its key is at its limit.",
     "GroupOutcome.next_ts": "When the retry is due, in epoch ms.",
     "GroupOutcome.paused": "Whether the group is paused, so that it starts no attempt.",

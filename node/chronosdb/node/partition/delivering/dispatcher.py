@@ -23,6 +23,7 @@ from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
+from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
@@ -130,6 +131,8 @@ class Dispatcher:
         self._nursery: trio.Nursery | None = None
         self._committer = committer
         self.failures = FailureWriter(partition, committer)
+        #: Checked on every turn, because a paused process is not told that it has lost the lead.
+        self.holds = Holds(may_send)
         self.sender = Sender(
             state,
             committer,
@@ -138,6 +141,7 @@ class Dispatcher:
             spawn=partial(self._spawn, self.wake),
             turn=self._serve_now,
             expirer=Expirer(env.clock, agenda, self.opened_group),
+            holds=self.holds,
         )
         #: Called with each group that is opened, before its first delivery.
         self.on_open: Callable[[Group], None] = lambda _group: None
@@ -151,7 +155,6 @@ class Dispatcher:
         self.grace_rules = grace_rules
         #: When `run` began, on the monotonic clock. Members can resume their leases from then on.
         self._led_ms: int | None = None
-        self._handovers = 0
         #: Whether the node has been without its lease, and so has refused acks and renewals.
         self._was_suspended = False
         #: The groups that have members or leases. A turn visits no others.
@@ -160,9 +163,6 @@ class Dispatcher:
         self._woken: OrderedDict[str, None] = OrderedDict()
         self._seen_ms = 0  # the previous clock reading
         self._stopping = False
-        #: False when another node may be leading. Checked on every turn, because a paused process
-        #: receives no notification. Call `wake` when the result changes.
-        self.may_send = may_send
 
     def hand_over(self) -> list[Future[ChronosError | None]]:
         """Log each group's leases for the next leader, and return a future for each record.
@@ -177,12 +177,12 @@ class Dispatcher:
 
     async def hand_over_and_wait(self) -> None:
         """Call `hand_over`, and deliver nothing until its records are committed."""
-        self._handovers += 1
+        self.holds.handovers += 1
         try:
             for written in self.hand_over():
                 await written.get()
         finally:
-            self._handovers -= 1
+            self.holds.handovers -= 1
             self.wake()
 
     def stop(self) -> None:
@@ -378,16 +378,16 @@ class Dispatcher:
     def has_work(self, name: str) -> bool:
         """Tell whether a group has an event that a member with credit would be sent."""
         group = self._groups.get(name)
-        if (
-            group is None
-            or group.has_letter_backlog
-            or self.sender.holds_all
-            or not self.may_send()
-        ):
-            return False
-        if group.gate is not None and group.gate.is_shut:
+        # A sweep is work on the group's next events, which a pull should wait for.
+        if group is None or self.holds.of(group) not in {None, Hold.SWEEP}:
             return False
         return group.queue.has_work(self._committer.end_position, self._env.clock.instant())
+
+    def hold(self, name: str, position: int) -> Hold | None:
+        """Return what keeps a group from being sent an event, if it is open."""
+        if (group := self._groups.get(name)) is None:
+            return None
+        return self.holds.of(group) or (Hold.GRACE if position in group.queue.withheld else None)
 
     def set_members(self, name: str, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive a group's events from this partition.
@@ -500,9 +500,9 @@ class Dispatcher:
         Nothing is sent while the node lacks its lease. Members cannot renew their leases then
         either, so they get extra time when the node has it again.
         """
-        if self._stopping or self._handovers or self._nursery is None:
+        if self._stopping or self.holds.handovers or self._nursery is None:
             return
-        if not self.may_send():
+        if not self.holds.may_send():
             self._was_suspended = True
             return
         now = self._env.clock.instant()

@@ -178,16 +178,18 @@ class Group:
         if self.gate is not None:
             self.gate.detach(self.queue, moves=moves)
 
+    def awaits_former(self) -> bool:
+        """Tell whether any of the `former` members still has a lease, and forget them if not."""
+        if not any(self.queue.in_flight(former.id) for former in self.former):
+            self.former.clear()
+        return bool(self.former)
+
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first.
 
         Only a member that `Grace` has admitted is picked, and the admission of new ones begins
-        here. Return None if no member may be sent events now.
+        here. Return None if no member has room.
         """
-        if self.former:
-            if any(self.queue.in_flight(former.id) for former in self.former):
-                return None
-            self.former.clear()
         grace = self._grace or self.grace
         if (member := self.pool.sole) is not None:
             if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
@@ -43,6 +44,9 @@ _GAPS_PER_TURN: Final = 512
 #: once.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
+#: Under these holds, a turn goes on until a later step stops it. A group must reach its gate, for
+#: example, to get a place in the line there.
+_PREPARED: Final = frozenset({None, Hold.PAUSE, Hold.LIMIT, Hold.SWEEP})
 
 
 class Sender:
@@ -62,6 +66,7 @@ class Sender:
         spawn: Spawn,
         turn: Callable[[Group], None],
         expirer: Expirer,
+        holds: Holds,
     ) -> None:
         self._state = state
         self._committer = committer
@@ -70,10 +75,7 @@ class Sender:
         self._spawn = spawn
         self._turn = turn
         self.expirer = expirer
-        #: The groups that get no deliveries for a moment, while events are withdrawn.
-        self.held: set[str] = set()
-        #: Whether no group gets deliveries, because a split waits for their leases to end.
-        self.holds_all = False
+        self._holds = holds
 
     def send(self, group: Group, now: Instant) -> bool:
         """Send a consumer group's members as many events as they can accept.
@@ -163,10 +165,7 @@ class Sender:
         This also prepares those events: it settles the gaps that compaction has left, and reads the
         keys that a keyed or fair group needs.
         """
-        is_shut = group.has_letter_backlog or group.name in self.held or self.holds_all
-        if group.queue.withheld.count and group.mode == "ordered":
-            is_shut = True  # Later events must not overtake the withheld ones.
-        end = 0 if is_shut else self._committer.end_position
+        end = self._committer.end_position if self._holds.as_leader(group) in _PREPARED else 0
         end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
         if (
             isinstance(reader := group.reader, KeyedReader)

@@ -107,7 +107,7 @@ class Withdrawals:
             if self._writing is not None:  # Left by a request that was cancelled.
                 await self._writing[1].get()
             try:
-                yield self._dispatcher.sender.held
+                yield self._dispatcher.holds.withdrawing
             finally:
                 self._resume()
 
@@ -223,7 +223,7 @@ class Withdrawals:
 
     def _resume(self) -> None:
         """Resume deliveries to the groups that were held for the withdrawal."""
-        self._dispatcher.sender.held.clear()
+        self._dispatcher.holds.withdrawing.clear()
         self._dispatcher.wake()
 
     def unknown_for_ms(self, name: str, positions: RunSet, ack_timeout_ms: int) -> int:

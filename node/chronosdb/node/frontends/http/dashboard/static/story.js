@@ -38,6 +38,11 @@ const HELD = " It waits until the group is resumed.";
 const LIMITED = " It waits for its key's limit.";
 
 const isHeld = ({ paused, state }) => paused && ["waiting", "retrying"].includes(state);
+const whyWaiting = (outcome) => {
+  if (isHeld(outcome)) return HELD;
+  if (outcome.key_limited) return LIMITED;
+  return Boolean(outcome.held_by) && ` The group is held by: ${outcome.held_by}.`;
+};
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
 
 /** Show an event's state. That of a fired one is the outcome that needs attention most. */
@@ -63,7 +68,7 @@ export function story(topic, event) {
         outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
-      h("p.sentence", {}, sentence(outcome), isHeld(outcome) ? HELD : outcome.key_limited && LIMITED),
+      h("p.sentence", {}, sentence(outcome), whyWaiting(outcome)),
       h(
         "div",
         {},
