@@ -959,7 +959,13 @@ class Client:
         runtime_s = None
         if max_runtime is not None:
             runtime_s = span_ms("max_runtime", max_runtime, MAX_DELAY_MS) / 1000
-        inbox = Inbox(check_credits(credits), runtime_s, self._isolation, options.slots)
+        inbox = Inbox(
+            check_credits(credits),
+            runtime_s,
+            self._isolation,
+            options.slots,
+            self._seams.uncounted_s,
+        )
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         self._inboxes.append(inbox)

@@ -17,6 +17,7 @@ from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.consuming.starts import Starts
+from chronosdb.client.consuming.suspends import Suspends
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
@@ -67,7 +68,12 @@ class Attachment:
     """
 
     def __init__(
-        self, connection: Connection, subscription: int, account: NodeCredits, refusals: Refusals
+        self,
+        connection: Connection,
+        subscription: int,
+        account: NodeCredits,
+        refusals: Refusals,
+        uncounted_s: Callable[[], float],
     ) -> None:
         self._refusals = refusals
         self.connection = connection
@@ -85,6 +91,7 @@ class Attachment:
         self.idle = False
         #: Set when the consumer has left the node, which ends its leases there.
         self.detached = False
+        self.suspends = Suspends(connection, uncounted_s)
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
         #: Announces to the node which events are about to start. None if the subscription has no

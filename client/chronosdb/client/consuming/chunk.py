@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -54,6 +55,7 @@ class Chunk:
         "source",
         "starts",
         "suspicion",
+        "uncounted_s",
     )
 
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
@@ -93,10 +95,10 @@ class Chunk:
         self.lease_s = message.lease_ms / 1000
         #: One byte per event, or empty if no event needs a claim.
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
-        if attachment.age_s > self.lease_s / 2 and attachment.cooperative:
-            # The process was frozen, or the node's clock has stepped back. Only the node knows
-            # whether the leases still hold.
-            self.suspicion = bytes(max(level, CLAIMED) for level in self.suspicion or self.marks)
+        if attachment.age_s > self.lease_s / 2:
+            self._require_claims()  # The process was frozen, or the node's clock has stepped back.
+        #: See `Suspends`.
+        self.uncounted_s = attachment.suspends.before_delivery()
         #: The events that left the buffer, and wait for the response to a claim.
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
@@ -119,6 +121,18 @@ class Chunk:
         self.end = stop
         self.nbytes = 0
         return self
+
+    def check_for_suspend(self) -> None:
+        """Have the events claimed, if the machine was suspended after they were sent. Thread-safe."""
+        if self.attachment.suspends.has_occurred_since(self.uncounted_s):
+            self._require_claims()
+            self.uncounted_s = math.inf
+
+    def _require_claims(self) -> None:
+        """Have each event claimed, because only the node knows whether its lease still holds."""
+        if self.attachment.cooperative:
+            levels = self.suspicion or bytes(len(self.marks))
+            self.suspicion = bytes(max(level, CLAIMED) for level in levels)
 
     def set_attempt(self, index: int, attempt: int) -> None:
         """Change an event's attempt number, so that it continues under a later delivery's lease."""

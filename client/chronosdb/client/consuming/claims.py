@@ -25,6 +25,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     meanwhile, are released. If the call is cancelled, all of them are released.
     """
     asked_s = anyio.current_time()
+    uncounted_s = inbox.uncounted_s()
     for chunk, start, stop in slices:
         chunk.claiming.update(range(start, stop))
     try:
@@ -43,6 +44,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
         indices = range(start, stop)
         # A response that is read this late, as after a freeze, no longer proves a lease.
         is_void = inbox.closed or now_s - asked_s >= chunk.lease_s
+        is_void |= chunk.attachment.suspends.has_occurred_since(uncounted_s)
         unwanted = [i for i in indices if is_void or chunk.has_expired(i, now_s)]
         inbox.release(chunk, unwanted, "unstarted")
         kept = [i for i in indices if chunk.marks[i] == OPEN]

@@ -19,6 +19,7 @@ from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.log import log
+from chronosdb.client.runtime.seams import system_uncounted_s
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
 from chronosdb.wire import messages as m
@@ -39,7 +40,9 @@ class Inbox:
         max_runtime_s: float | None = None,
         isolation: IsolationLock | None = None,
         slots: int = 0,
+        uncounted_s: Callable[[], float] = system_uncounted_s,
     ) -> None:
+        self.uncounted_s = uncounted_s
         #: How many events the application works on at once; 0 if it does not say.
         self._slots = slots
         #: Fires when an announcement of starts is prepared. `Membership._watch_starts` then watches
@@ -288,6 +291,7 @@ class Inbox:
                 stop = min(stop, starts.announced - chunk.number)
                 if stop <= start or now_s >= starts.fresh_until_s:
                     break
+            chunk.check_for_suspend()
             if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
                 break
             if starts is not None:

@@ -149,8 +149,11 @@ class NodeSubscription:
             try:
                 connection = await self._cluster.node(self._address)
                 await checkpoint_if_cancelled()  # `leave` may have been called meanwhile.
+                inbox = self._inbox
                 return await self._subscribe(
-                    Attachment(connection, self._number, self.account, self._inbox.refusals)
+                    Attachment(
+                        connection, self._number, self.account, inbox.refusals, inbox.uncounted_s
+                    )
                 )
             except ChronosError as error:
                 self.detach()

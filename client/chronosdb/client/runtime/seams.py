@@ -47,6 +47,11 @@ def monotonic_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
+def system_uncounted_s() -> float:
+    """Return the wall clock's lead over the monotonic clock."""
+    return time.time() - time.monotonic()
+
+
 def _this_process() -> tuple[str, int]:
     return socket.gethostname(), os.getpid()
 
@@ -66,6 +71,8 @@ class Seams:
     wait_for_thread: Callable[[anyio.Event], Awaitable[None]] = methodcaller("wait")
     #: The host name and process id that a group member reports.
     process: Callable[[], tuple[str, int]] = _this_process
+    #: Grows by the time that the monotonic clock misses, as it does while the machine is suspended.
+    uncounted_s: Callable[[], float] = system_uncounted_s
 
 
 async def resolve_host(host: str) -> list[str]:

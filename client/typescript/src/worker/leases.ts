@@ -14,6 +14,8 @@ export interface Lease {
   readonly suspicion: number;
   /** The times here are those of `performance.now()`. */
   readonly receivedAt: number;
+  /** `uncountedMs()` when the event's pull began. */
+  readonly uncountedMs: number;
   receipt: string;
   renewAt: number;
   endsAt: number;
@@ -35,6 +37,8 @@ const TICK_MS_MAX = 250;
 const RENEWAL_MS_MAX = 1500;
 /** A delivery that is older than this when it is read is claimed before it starts. */
 const STALE_MS = 1000;
+/** A shorter suspend of the machine is ignored. */
+const SUSPEND_MS = 250;
 
 export class Leases {
   readonly #group: Group;
@@ -51,7 +55,7 @@ export class Leases {
   }
 
   /**
-   * Start renewing a delivery's lease, until it is dropped. `askedAt` is when its pull began.
+   * Start renewing a delivery's lease, until it is dropped. `asked` is when its pull began.
    *
    * Return undefined if the event is already held, as when a new leader delivers it again. The call
    * that has the event then continues under the new lease. If that call has finished, its verdict
@@ -59,7 +63,7 @@ export class Leases {
    */
   hold(
     { receipt, suspicion = 0, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
-    askedAt: number,
+    asked: { at: number; uncountedMs: number },
   ): Lease | undefined {
     if (this.#finished.has(receipt)) return undefined;
     const receivedAt = performance.now();
@@ -72,8 +76,15 @@ export class Leases {
     }
     const event: Delivery = decodeContent(withId(delivery));
     if (!this.#group.isCooperative && event.attempt >= SUSPECT_ATTEMPT) suspicion = 1;
-    if (mayBeStale(sentTs, receivedAt - askedAt, event.lease_ms)) suspicion ||= 1;
-    const lease = { event, suspicion, receivedAt, receipt, ...times };
+    if (mayBeStale(sentTs, receivedAt - asked.at, event.lease_ms)) suspicion ||= 1;
+    const lease = {
+      event,
+      suspicion,
+      receivedAt,
+      uncountedMs: asked.uncountedMs,
+      receipt,
+      ...times,
+    };
     this.#held.set(placeOf(event), lease);
     return lease;
   }
@@ -206,6 +217,22 @@ function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
 function mayBeStale(sentTs: number | undefined, pullMs: number, leaseMs: number): boolean {
   const ageMs = sentTs === undefined ? 0 : Math.abs(Date.now() - sentTs);
   return Math.min(ageMs, pullMs) > Math.min(STALE_MS, leaseMs / 4);
+}
+
+/**
+ * Return a number that grows by the time that `performance.now()` misses, as it does while the
+ * machine is suspended.
+ */
+export function uncountedMs(): number {
+  return Date.now() - performance.now();
+}
+
+/**
+ * Tell whether a lease may have ended unnoticed, because the machine was suspended. A step of the
+ * wall clock looks the same, and costs only a second delivery.
+ */
+export function wasSuspended(lease: Lease): boolean {
+  return uncountedMs() - lease.uncountedMs > SUSPEND_MS;
 }
 
 function placeOf({ partition, offset }: { partition: number; offset: number }): string {

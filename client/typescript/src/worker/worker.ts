@@ -4,7 +4,7 @@ import { backoffMs, type Api } from "../api.js";
 import { ChronosError, isRetryable } from "../errors.js";
 import { Calls } from "./calls.js";
 import { Group, lostReceipts, RECEIPTS_MAX, type GroupName, type Verdict } from "./group.js";
-import { ALONE, Leases, type Lease } from "./leases.js";
+import { ALONE, Leases, uncountedMs, wasSuspended, type Lease } from "./leases.js";
 import { checkOptions, graceMs } from "./options.js";
 import type { CloseOptions, Handler, WorkerOptions } from "./options.js";
 import { Settler } from "./settler.js";
@@ -208,7 +208,7 @@ export class Worker {
   }
 
   #start(lease: Lease): void {
-    if (hasExpiredHere(lease)) this.#settler.add(lease, UNSTARTED);
+    if (hasExpiredHere(lease) || wasSuspended(lease)) this.#settler.add(lease, UNSTARTED);
     else if (this.#leases.check(lease)) this.#calls.start(lease);
   }
 
@@ -275,10 +275,10 @@ export class Worker {
 
   async #pull(limit: number): Promise<void> {
     this.#isPulling = true;
-    const askedAt = performance.now();
+    const asked = { at: performance.now(), uncountedMs: uncountedMs() };
     try {
       for (const delivery of await this.#group.pull({ ...this.#options.group, limit })) {
-        const lease = this.#leases.hold(delivery, askedAt);
+        const lease = this.#leases.hold(delivery, asked);
         if (!lease) continue;
         this.#buffer.push(lease);
         this.#bufferedBytes += delivery.payload_bytes;

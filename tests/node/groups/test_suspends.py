@@ -1,0 +1,67 @@
+"""A consumer whose machine wakes from a suspend starts nothing whose lease has ended (I30).
+
+The consumer is not told that its leases end, as it would not be while suspended: the group is reset.
+"""
+
+import pytest
+import trio
+
+from chronosdb.client import connect
+from chronosdb.client.runtime.seams import Seams
+
+
+class Machine:
+    uncounted_s = 0.0
+
+
+@pytest.fixture
+def machine():
+    return Machine()
+
+
+@pytest.fixture
+async def events(node, machine):
+    seams = Seams(lambda: node.now_ms, uncounted_s=lambda: machine.uncounted_s)
+    async with (
+        connect("n1:9000", stream_factory=node.network.dial, seams=seams) as db,
+        db.consume("t", group="g", mode="shared", slots=1) as events,
+    ):
+        await db.publish("t", b"")
+        await trio.sleep(0.1)
+        yield events
+
+
+async def test_a_buffered_event_does_not_start(db, machine, events):
+    await db.reset_group("t", "g", to="latest", force=True)
+    machine.uncounted_s += 60
+    assert await events.receive(1) is None
+
+
+async def test_a_prefetched_event_does_not_start(db, machine, events):
+    [prefetched] = await events.poll(reserve=True)
+    await db.reset_group("t", "g", to="latest", force=True)
+    machine.uncounted_s += 60
+    assert not await prefetched.start()
+
+
+async def test_an_event_that_is_read_after_the_suspend_does_not_start(db, machine, events):
+    await (await anext(events)).ack()
+    machine.uncounted_s += 60
+    await db.publish("t", b"")
+    await trio.sleep(0.1)
+    await db.reset_group("t", "g", to="latest", force=True)
+    assert await events.receive(1) is None
+
+
+async def test_an_event_whose_lease_holds_starts(machine, events):
+    machine.uncounted_s += 60
+    assert (await events.receive(1)).attempt == 1
+
+
+async def test_later_events_need_no_claim(db, machine, events):
+    machine.uncounted_s += 60
+    await db.publish("t", b"")
+    for _ in range(2):
+        await (await anext(events)).ack()
+    await db.publish("t", b"")
+    assert not (await anext(events))._chunk.suspicion
