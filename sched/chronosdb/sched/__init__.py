@@ -22,6 +22,7 @@ from chronosdb.sched.retry import ATTEMPTS_MAX, RetryPolicy
 from chronosdb.sched.retry_queue import RetryQueue
 from chronosdb.sched.retry_table import RETRY_ROW, Retry, RetryRows, RetryTable
 from chronosdb.sched.runs import Run, RunMap, RunSet
+from chronosdb.sched.suspects import Suspicion
 from chronosdb.sched.wheel import Wheel
 from chronosdb.sched.zones import RELEASE as TZDATA_RELEASE
 
@@ -61,6 +62,7 @@ __all__ = [
     "SchedError",
     "Share",
     "Stage",
+    "Suspicion",
     "Wanted",
     "Wheel",
     "assign",

@@ -1,57 +1,12 @@
 """No event waits in a busy worker while others work (I34). Real workers run in virtual time."""
 
-from contextlib import AsyncExitStack, asynccontextmanager
-
 import pytest
 import trio
 
-from chronosdb.client import Event, Worker
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.wire import messages as m
 from tests.node.groups.test_keyed import ids, publish
-
-LONG_S = 200
-
-
-class Fleet:
-    """Workers whose jobs sleep for as many seconds as their payload says."""
-
-    def __init__(self, machine, stack):
-        self._machine = machine
-        self._stack = stack
-        #: When each job started, by its id.
-        self.starts = {}
-
-    async def handle(self, event):
-        assert event.attempt == 1
-        assert event.message_id not in self.starts
-        self.starts[event.message_id] = trio.current_time()
-        await trio.sleep(float(event.payload))
-
-    async def add(self, *topics, **options):
-        """Start a worker with one slot. Its first topic is the most urgent."""
-        worker = Worker(concurrency=1 if len(topics) > 1 else None, grace=0)
-        for place, topic in enumerate(topics or ["t"]):
-            worker.handler(topic, group="g", priority=-place, **options)(self.handle)
-        db = await self._stack.enter_async_context(self._machine.library())
-        await self._stack.enter_async_context(worker.running(db))
-
-    def longest_overtaken_s(self, count):
-        """Return the longest time from the start of a later job to that of an earlier one."""
-        times = [self.starts[str(n)] for n in range(count)]
-        return max(time_s - min(times[n:]) for n, time_s in enumerate(times))
-
-
-@asynccontextmanager
-async def fleet_of(machine):
-    async with AsyncExitStack() as stack:
-        yield Fleet(machine, stack)
-
-
-def jobs(seconds, prefix=""):
-    return [
-        Event(payload=str(one).encode(), message_id=f"{prefix}{n}") for n, one in enumerate(seconds)
-    ]
+from tests.support.fleet import LONG_S, fleet_of, jobs
 
 
 @pytest.fixture

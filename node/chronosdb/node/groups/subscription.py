@@ -121,6 +121,8 @@ class Subscription(Member):
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
         if self._bytes <= 0 or self._is_taking_back or not self._has_capacity():
             return 0
+        if self.isolated and self.slots and self.slots.is_shared and self.isolated_stages():
+            return 0  # Nothing else could start there.
         capacity = self.credits
         if self.slots is not None and self.slots.is_limiting:
             capacity = min(capacity, self.slots.room(self._monotonic_ms(), is_idle=self.idle))

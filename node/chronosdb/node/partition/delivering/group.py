@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
@@ -30,6 +31,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     Failure,
     FairQueue,
+    Grant,
     GroupQueue,
     Instant,
     KeyLimiter,
@@ -172,6 +174,7 @@ class Group:
             self.slot_keeper = None
         if self.overtaking is not None:
             self.overtaking.close()
+        isolation.forget(self.queue, self.pool)
         self.pool.forget(self.host.wake)
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
@@ -217,6 +220,17 @@ class Group:
             self.host.wake()  # The next turn starts to wait, after the other partitions have.
             return
         self.pool.when_ready(self.host.wake)
+
+    def lease(
+        self, member: Member, limit: int, end: int, now: Instant, lease_ms: int
+    ) -> list[Grant]:
+        """Lease a member's next events. There may be none, if they must run alone elsewhere."""
+        grants = self.queue.take(
+            member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
+        )
+        if self.queue.suspects and member.slots is not None and member.slots.applies:
+            return isolation.place(self.queue, self.pool, member, grants, now.wall_ms)
+        return grants
 
     def send(self, member: Member, frame: Deliver, count: int) -> None:
         """Send a member a frame of `count` events, and charge them to the group's gate.
@@ -301,6 +315,8 @@ class Group:
         With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
         so that their keys can go on.
         """
+        if isolation.is_making_room(self.pool, member):
+            return
         self._take_back(member, Need.HALF)
         if self.limiter is not None and (positions := self._unstarted(member)):
             self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))

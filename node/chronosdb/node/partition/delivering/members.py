@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
+from chronosdb.sched import GroupQueue, Stage
 from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
@@ -67,6 +68,19 @@ class Member(Protocol):
     sent: int = 0
     #: None if it may be sent as many events as it has credits, in any group.
     slots: Slots | None = None
+    #: The queue and position of each event that it was sent to run alone. Some may have ended.
+    isolated: tuple[tuple[GroupQueue, int], ...] = ()
+
+    def isolated_stages(self) -> list[Stage]:
+        """Return the stage of each isolated event that the member still holds."""
+        held = [
+            (queue, position, lease.stage)
+            for queue, position in self.isolated
+            for *_, lease in queue.leases(position, position + 1)
+            if lease.member == self.id
+        ]
+        self.isolated = tuple((queue, position) for queue, position, _ in held)
+        return [stage for *_, stage in held]
 
     def ask_leases(
         self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]

@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from chronosdb.node.partition.delivering.host import Host
+from chronosdb.node.partition.delivering.isolation import is_making_room
 from chronosdb.node.partition.delivering.members import Member, Need
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slots import Slots
@@ -145,7 +146,9 @@ class OvertakingWatch:
             buffer.watched = buffer.latest
             buffer.later = 0
         watched = buffer.watched
-        if now_ms >= watched.at_ms + _WAIT_MS and (
+        if now_ms < watched.at_ms + _WAIT_MS or is_making_room(pool, member):
+            return
+        if (
             pool.started > watched.number
             or (slots.held > slots.least and pool.finished > watched.finished)
             or pool.has_other(member)

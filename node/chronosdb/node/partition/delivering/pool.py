@@ -32,6 +32,8 @@ class Pool:
         #: The number of the latest delivery, and of the latest that is known to have started.
         self.delivered = 0
         self.started = 0
+        #: The members that may hold an event that runs alone, by id; see `isolation.py`.
+        self.isolating: dict[int, Member] = {}
         for member in members:
             self.add(member)
 
@@ -50,6 +52,7 @@ class Pool:
         del self.members[member.id]
         self._ready.pop(member.id, None)
         self._idle.pop(member.id, None)
+        self.isolating.pop(member.id, None)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
 
     def offer(self, member: Member) -> None:
@@ -90,6 +93,10 @@ class Pool:
         self.finished += 1
         if member_id in self.members:
             self.members[member_id].go_on()
+
+    def prefer(self, member: Member) -> None:
+        """Move an idle member ahead of the others."""
+        self._idle.move_to_end(member.id, last=False)
 
     def end_turn(self, member: Member) -> None:
         """Move a member that was sent events behind the others."""

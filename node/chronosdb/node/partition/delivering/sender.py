@@ -101,9 +101,9 @@ class Sender:
                 group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
             )
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
-            grants = group.queue.take(
-                member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
-            )
+            if not (grants := group.lease(member, limit, end, now, lease_ms)):
+                taken += _SLICE_COST
+                continue
             upto = sum([stop - start for start, stop, _ in grants])
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now.wall_ms)
@@ -138,10 +138,14 @@ class Sender:
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
             group.count_slots(member)
-            if isinstance(group.reader, KeyedReader):
-                group.host.wake()  # There is room for more keys.
+            self._read_more_keys(group)
         group.reader.release()
         return False
+
+    def _read_more_keys(self, group: Group) -> None:
+        """Have a keyed or fair group read more keys, now that events have left its look-ahead."""
+        if isinstance(group.reader, KeyedReader):
+            group.host.wake()
 
     def _by_clock(self, frame: Deliver) -> Deliver:
         """Convert a frame's publish times from log time to the clock's time."""

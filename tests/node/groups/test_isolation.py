@@ -1,0 +1,73 @@
+"""Events that must run alone do not idle a group's workers (I19)."""
+
+from contextlib import suppress
+
+import trio
+
+from tests.support.fleet import LONG_S, fleet_of, jobs
+
+
+async def crash(node, count):
+    """End a consumer by an error while it runs the group's first events."""
+    async with node.library() as db:
+        with suppress(ZeroDivisionError):
+            async with db.consume("t", group="g", mode="shared") as events:
+                for _ in range(count):
+                    await anext(events)
+                raise ZeroDivisionError
+
+
+async def isolate(node, db, seconds):
+    await db.publish_many("t", jobs(seconds, "killed"))
+    for _ in range(2):
+        await crash(node, len(seconds))
+
+
+async def test_free_slots_work_while_killed_jobs_run_again(node, db):
+    await isolate(node, db, [40] * 4)
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add(concurrency=8)
+        await trio.sleep(2)
+        await db.publish_many("t", jobs([5] * 8))
+        await trio.sleep(1)
+        assert all(str(n) in fleet.starts for n in range(8))
+        await trio.sleep(4 * 41)
+        assert len(fleet.starts) == 12
+
+
+async def test_an_isolated_event_runs_although_no_worker_is_ever_empty(node, db):
+    await isolate(node, db, [1])
+    await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
+    await crash(node, 1)
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add(concurrency=4)
+        await db.publish_many("t", jobs(2 + n % 7 / 4 for n in range(200)))
+        await trio.sleep(10)
+        assert "killed0" in fleet.starts
+
+
+async def test_an_isolated_event_goes_to_an_empty_worker(node, db):
+    await isolate(node, db, [1])
+    await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
+    await crash(node, 1)
+    async with fleet_of(node) as fleet:
+        await fleet.add(concurrency=4)
+        await db.publish_many("t", jobs([LONG_S]))
+        await trio.sleep(0.5)
+        await fleet.add(concurrency=4)
+        await trio.sleep(4)
+        assert "killed0" in fleet.starts
+
+
+async def test_a_reset_frees_the_worker_of_an_isolated_event(node, db):
+    await isolate(node, db, [1])
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await db.reset_group("t", "g", to="latest", force=True)
+        await trio.sleep(2)
+        await db.publish_many("t", jobs([LONG_S] * 2))
+        await trio.sleep(1)
+        assert len(fleet.starts) == 3
