@@ -16,7 +16,6 @@ app.conf.update(
     task_default_queue=given["topic"],
     task_acks_late=True,
     worker_enable_remote_control=False,
-    worker_prefetch_multiplier=1,  # Celery keeps what it has prefetched, even for a busy pool.
 )
 
 

@@ -60,3 +60,14 @@ async def test_a_prefetched_event_does_not_start_after_an_eviction(node, db, eve
         await operator.evict_member("t", "g", member.member)
     await trio.sleep(1)
     assert not await prefetched.start()
+
+
+@pytest.mark.parametrize("is_movable", [False, True])
+async def test_a_free_member_gets_a_prefetched_event_only_if_that_may_move(db, events, is_movable):
+    _, prefetched = await prefetch(db, events)
+    if is_movable:
+        prefetched.allow_move()
+    async with db.consume("t", group="g", mode="shared") as free:
+        moved = await free.receive(2)
+        assert (moved is not None) == is_movable
+        assert await prefetched.start() != is_movable

@@ -41,6 +41,7 @@ class Chunk:
         "is_recalled",
         "lease_s",
         "marks",
+        "movable",
         "nbytes",
         "number",
         "offsets",
@@ -103,6 +104,9 @@ class Chunk:
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
         self.reserved: set[int] = set()
+        #: The events that may go to another member while they are reserved. Other threads may add
+        #: to it.
+        self.movable: set[int] = set()
         #: The events whose leases are renewed up to `max_runtime`, such as those inside a `with`
         #: block. Other threads may add to it.
         self.running: set[int] = set()
@@ -152,6 +156,10 @@ class Chunk:
     def unstarted(self) -> list[int]:
         """Return the indices of the reserved events that still have their leases."""
         return [index for index in sorted(self.reserved) if self.marks[index] == OPEN]
+
+    def waits_for_slot(self) -> bool:
+        """Tell whether the application has yet to get to a movable event, even one that has moved."""
+        return any(self.marks[index] != SETTLED for index in self.movable & self.reserved)
 
     def is_leased(self, index: int) -> bool:
         """Tell whether an event is unsettled, and its lease is not known to have ended."""

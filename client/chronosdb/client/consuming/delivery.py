@@ -238,6 +238,13 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         return self._settler.transact((self._slice,))
 
+    def allow_move(self) -> None:
+        """Say that a reserved event waits only for a free slot. Thread-safe.
+
+        It may then go to another member, like a buffered event, after which `start` returns False.
+        """
+        self._chunk.movable.add(self._index)
+
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`. Thread-safe."""
         self._chunk.running.add(self._index)

@@ -78,6 +78,8 @@ class Inbox:
         #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
+        #: The chunks with movable events that have moved, which the application may not know yet.
+        self._moved: set[Chunk] = set()
         self.refusals = Refusals()
         #: Called when credits became free without an action of the application, to grant them
         #: again.
@@ -92,7 +94,11 @@ class Inbox:
     def is_idle(self) -> bool:
         """Whether the application could start an event now, and none is buffered."""
         wants_event = self.waiting > 0 or self._unserved
-        return wants_event and not self._chunks and self._isolated is None and self.has_free_slot()
+        if not wants_event or self._chunks or self._isolated is not None:
+            return False
+        self._moved = set(filter(Chunk.waits_for_slot, self._moved))
+        is_behind = self._moved or any(map(Chunk.waits_for_slot, self.leases))
+        return not is_behind and self.has_free_slot()
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
@@ -175,9 +181,20 @@ class Inbox:
         self._notify()
 
     def share(self, partition: int, *, keep_half: bool) -> None:
-        """Return a partition's buffered events to the group: all of them, or the newer half."""
+        """Return a partition's buffered and movable events to the group: all, or the newer half."""
         chunks = [chunk for chunk in self._chunks if chunk.partition == partition]
-        keep = sum(chunk.end - chunk.handed for chunk in chunks) // 2 if keep_half else 0
+        movable = {
+            chunk: [index for index in chunk.unstarted() if index in chunk.movable]
+            for chunk in self.leases
+            if chunk.partition == partition and chunk.movable
+        }
+        count = sum(map(len, movable.values())) + sum(chunk.end - chunk.handed for chunk in chunks)
+        keep = count // 2 if keep_half else 0
+        for chunk, indices in movable.items():
+            if indices[keep:]:
+                chunk.is_recalled = True
+                self._give_up(chunk, chunk.reserved.intersection(indices[keep:]))
+            keep = max(0, keep - len(indices))
         for chunk in chunks:
             kept = min(keep, chunk.end - chunk.handed)
             keep -= kept
@@ -307,6 +324,8 @@ class Inbox:
         self.activity.record()
         for part in slices:
             self._free(part.chunk, part.settle())
+            if part.chunk.movable:
+                self.maybe_idle.set()
 
     async def end_isolations(self) -> None:
         """Resume handing out events whenever an isolated event has finished, until cancelled."""
@@ -394,6 +413,8 @@ class Inbox:
         """Release events that have left the buffer and not started, so that they never start."""
         unstarted = [index for index in sorted(indices) if chunk.marks[index] == OPEN]
         chunk.release(unstarted, "unstarted")
+        if chunk.movable:
+            self._moved = set(filter(Chunk.waits_for_slot, (*self._moved, chunk)))
         self._free(chunk, sum(chunk.lose(index, index + 1) for index in unstarted))
 
     def _release_from(self, chunk: Chunk, start: int) -> None:

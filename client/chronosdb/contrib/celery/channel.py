@@ -425,6 +425,12 @@ class Channel(StdChannel):
             self._unacked.pop(delivery_tag, None)
         return may_start
 
+    def allow_move(self, delivery_tag: str) -> None:
+        """Let a reserved message go to another worker, while its task waits for the pool."""
+        if isinstance(lease := self._unacked.get(delivery_tag), Lease):
+            lease.is_movable = True
+            lease.event.allow_move()
+
     def start_acked(
         self, delivery_tag: str, then: Callable[[bool], None], began: Callable[[], bool]
     ) -> None:

@@ -31,6 +31,10 @@ NAMES: Final = {
 }
 
 
+#: The worker that this process has started last.
+_workers: Final[list[Any]] = []
+
+
 def missing_names() -> list[str]:
     """Return those of `NAMES` that the installed libraries lack."""
     missing = []
@@ -50,6 +54,7 @@ def check_workers() -> None:
 
 
 def _on_worker_init(sender: Any, **_: object) -> None:
+    _workers[:] = [sender]
     if str(sender.app.conf.broker_read_url).lstrip("['(").startswith("chronos://") and (
         missing := missing_names()
     ):
@@ -59,6 +64,14 @@ def _on_worker_init(sender: Any, **_: object) -> None:
             f"The ChronosDB broker cannot run on Celery {import_module('celery').__version__},"
             f" which lacks:{reasons}\nUpgrade ChronosDB's client, or install an earlier Celery."
         )
+
+
+def pool_size() -> int | None:
+    """Return how many tasks this process's worker can run at once, if that is known."""
+    sizes = (
+        getattr(one, name, None) for one in _workers for name in ("max_concurrency", "concurrency")
+    )
+    return next((size for size in sizes if isinstance(size, int) and size > 0), None)
 
 
 def is_task_consumer(callback: object) -> bool:

@@ -11,6 +11,7 @@ from typing import Final, Literal, TypeAlias
 
 from chronosdb.client import ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.contrib.celery.internals import pool_size
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock
 from chronosdb.contrib.celery.topics import group_mode
@@ -102,6 +103,8 @@ class Lease:
     event: SyncDelivery
     #: Whether its consumer is working on it.
     started: bool
+    #: Whether it may go to another worker until then.
+    is_movable: bool = False
 
 
 class Leases:
@@ -160,6 +163,10 @@ class Leases:
         # except those already behind another.
         is_behind = any(feed.rank < rank for feed in self._feeds)
         slots = min(self._prefetch * (1 if is_behind else 2), self._capacity)
+        if (
+            size := pool_size()
+        ) is not None:  # More would only wait, in a worker that is not quick.
+            slots = min(slots, 2 * size)
         feed = Feed(
             self._db,
             topic,
@@ -298,6 +305,8 @@ class Leases:
             lease.event = event
         if lease.started:
             event.start()
+        elif lease.is_movable:
+            event.allow_move()
         lost.release()
         return None
 

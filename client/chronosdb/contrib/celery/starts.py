@@ -1,9 +1,9 @@
 """The check before a Celery worker starts a task that it has prefetched.
 
-A lost connection or a failover returns the worker's prefetched tasks to their queue, but Celery
-still has them. So each task must pass a check when the pool has room for it. A task without
-`acks_late` is also acked at that point, on condition that its lease still holds, so that it never
-starts twice.
+A pause, a lost connection or a free worker elsewhere returns the worker's prefetched tasks to their
+queue, but Celery still has them. So each task must pass a check when the pool has room for it. A task
+without `acks_late` is also acked at that point, on condition that its lease still holds, so that it
+never starts twice.
 
 Celery has no hook for that moment. So we wrap one method of each `Request`, until its first call.
 """
@@ -37,6 +37,8 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
     message = getattr(request, "message", None)
     if not getattr(message, "is_reserved", False):
         return
+    if not _is_put_off(sender, request):
+        message.channel.allow_move(message.delivery_tag)
     pool = sender.pool
     if pool.is_green or isinstance(pool, thread.TaskPool | solo.TaskPool):
         intercept(request, "on_accepted", partial(_accept, request, pool.is_green))
@@ -44,6 +46,12 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
         intercept(request, "execute_using_pool", partial(_execute, request, free_slot))
     else:  # Nothing tells when this pool has room.
         intercept(request, "execute_using_pool", partial(_execute_when_room, request))
+
+
+def _is_put_off(consumer: Any, request: Any) -> bool:
+    """Tell whether a task waits for its time or its rate limit, as it would on any worker."""
+    is_early = request.eta is not None and request.eta.timestamp() > consumer.app.now().timestamp()
+    return is_early or bool(request.task.rate_limit and not consumer.disable_rate_limits)
 
 
 def _accept(request: Any, is_green: bool, *arguments: Any) -> None:

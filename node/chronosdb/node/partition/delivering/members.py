@@ -26,9 +26,9 @@ class Need(Enum):
 
     #: The newer half of its buffer, which an idle member can run meanwhile.
     HALF = auto()
-    #: Its whole buffer. What its application has prefetched stays.
+    #: Its whole buffer. Its application says which of its prefetched events count as that.
     BUFFER = auto()
-    #: Also the prefetched events, because none may start.
+    #: Also all prefetched events, because none may start.
     ALL = auto()
 
 
@@ -60,7 +60,7 @@ class Member(Protocol):
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
-    #: Whether its application prefetches events, which it hands back only if none may start.
+    #: Whether its application prefetches events, which it may not hand back for an idle member.
     reserves: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
