@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, TypeAlias
 
 from chronosdb.client import ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.contrib.celery.budget import Allowance, most_credits, period_at
 from chronosdb.contrib.celery.internals import pool_size
 from chronosdb.contrib.celery.names import GROUP
-from chronosdb.contrib.celery.runtime import new_lock
+from chronosdb.contrib.celery.runtime import new_lock, now_s
 from chronosdb.contrib.celery.topics import group_mode
 
 log: Final = logging.getLogger("chronosdb.celery")
@@ -35,7 +36,8 @@ Identity: TypeAlias = tuple[str, int, int, int]
 class Feed:
     """A subscription to one topic, for the consumer with the given `tag`.
 
-    A consumer with `slots` reserves its messages, and calls `Leases.start` before it works on one.
+    It is one of `feeds` that share the channel's `prefetch` count. A consumer with `slots` reserves
+    its messages, and calls `Leases.start` before it works on one.
     """
 
     def __init__(
@@ -44,16 +46,16 @@ class Feed:
         topic: str,
         tag: str,
         rank: tuple[int, int],
-        capacity: int,
         *,
-        mode: Literal["shared", "fair"],
+        prefetch: int,
+        feeds: int,
         wake: Callable[[], None],
         slots: int | None = None,
     ) -> None:
         self.topic = topic
         self.tag = tag
         self.rank = rank
-        self.capacity = capacity
+        self.allowance = Allowance(db.topic(topic).partitions if tag else 1, prefetch, feeds)
         self.reserves = slots is not None
         #: Whether a poll may return events.
         self.ready = True
@@ -63,8 +65,8 @@ class Feed:
             db.consume(
                 topic,
                 group=GROUP,
-                mode=mode,
-                credits=capacity,
+                mode="fair" if group_mode(db, topic) == "fair" else "shared",
+                credits=self.allowance.credits,
                 max_runtime=_MAX_RUNTIME,
                 max_stall=_MAX_STALL,
                 slots=slots,
@@ -119,6 +121,7 @@ class Leases:
         self._db = db
         self._wake = wake
         self._prefetch = _UNLIMITED
+        self._period = 0
         #: The feeds of active consumers, the least recently served first.
         self._feeds: list[Feed] = []
         #: The feeds that have no consumer any more, and stay open until their messages are settled.
@@ -140,17 +143,8 @@ class Leases:
     def set_prefetch(self, count: int) -> None:
         """Change the limit of held messages. 0 is no limit."""
         self._prefetch = min(count, _UNLIMITED) or _UNLIMITED
-        for feed in self._feeds:
-            # Ignore small changes, because Celery changes the count by one for each task that has
-            # an ETA.
-            if not 0.75 * self._capacity <= feed.capacity <= 2 * self._capacity:
-                feed.events.set_credits(self._capacity)
-                feed.capacity = self._capacity
+        self._review(self._feeds)
         self._wake()
-
-    def _mode(self, topic: str) -> Literal["shared", "fair"]:
-        """Return the mode to subscribe with, which is that of the topic's group."""
-        return "fair" if group_mode(self._db, topic) == "fair" else "shared"
 
     def has_feed(self, topic: str, tag: str) -> bool:
         """Tell whether a consumer is subscribed to a topic."""
@@ -162,7 +156,7 @@ class Leases:
         # get ahead. A less urgent feed may be added at any time, so all feeds get double slots
         # except those already behind another.
         is_behind = any(feed.rank < rank for feed in self._feeds)
-        slots = min(self._prefetch * (1 if is_behind else 2), self._capacity)
+        slots = min(self._prefetch * (1 if is_behind else 2), most_credits(self._prefetch))
         if (
             size := pool_size()
         ) is not None:  # More would only wait, in a worker that is not quick.
@@ -172,12 +166,13 @@ class Leases:
             topic,
             tag,
             rank,
-            self._capacity,
-            mode=self._mode(topic),
+            prefetch=self._prefetch,
+            feeds=len(self._feeds) + 1,
             wake=self._wake,
             slots=slots if reserves else None,
         )
         self._feeds.append(feed)
+        self._review(self._feeds)
         self._wake()
 
     def cancel(self, tag: str) -> None:
@@ -200,15 +195,18 @@ class Leases:
             if feed is None:
                 break
             self._feeds = [*(one for one in self._feeds if one is not feed), feed]
-            for event in feed.poll(min(room, _FETCH_MAX)):
+            events = feed.poll(min(room, _FETCH_MAX))
+            for event in events:
                 if (lease := self._hold(feed, event)) is not None:
                     self._fetched.append(lease)
+            if events:
+                self._note_taken(feed, len(events))
             self.flush()
         return self._fetched.popleft() if self._fetched else None
 
     def get(self, topic: str, timeout_s: float) -> Lease | None:
         """Take one message from a topic without a consumer."""
-        feed = Feed(self._db, topic, "", (0, 0), 1, mode=self._mode(topic), wake=self._wake)
+        feed = Feed(self._db, topic, "", (0, 0), prefetch=1, feeds=1, wake=self._wake)
         self._draining.append(feed)
         try:
             event = feed.events.receive(timeout_s)
@@ -278,11 +276,21 @@ class Leases:
         self._fetched.clear()
         self.flush()
 
-    @property
-    def _capacity(self) -> int:
-        """The credits of each feed: the prefetch count plus room for a buffer."""
-        # The client grants credits when half are free. The buffer must not run empty before that.
-        return min(3 * self._prefetch + 8, self._prefetch + 1024)
+    def _note_taken(self, feed: Feed, count: int) -> None:
+        """Review a feed's credits if it is using them up, and all feeds' once in each period."""
+        before, self._period = self._period, period_at(now_s())
+        if self._period != before:
+            for one in self._feeds:
+                one.allowance.begin_period(is_next=self._period == before + 1)
+        if feed.allowance.take(count) or self._period != before:
+            self._review([feed] if self._period == before else self._feeds)
+
+    def _review(self, feeds: list[Feed]) -> None:
+        """Give feeds their part of the buffer; see `budget`."""
+        held = Counter(lease.feed for lease in list(self._held.values()))
+        for feed in feeds:
+            if feed.allowance.review(held[feed], self._prefetch, max(1, len(self._feeds))):
+                feed.events.set_credits(feed.allowance.credits)
 
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
         """Start holding a delivered event, and return its lease.
