@@ -176,6 +176,8 @@ async def story(world, model, message_id, key):
         if group.consumer == "http":  # Buffered events count too, which the model does not know.
             is_held = state in {"waiting", "retrying"} and model.is_at_limit(group, last)
             expect("story's key limit", found.key_limited, is_held)
+        if found.state not in {"waiting", "retrying"}:
+            expect("story's hold", found.held_by, None)
         failures = [(one.attempt, one.reason) for one in found.failures]
         expect("story's failures", failures, model.failures(group, event))
 

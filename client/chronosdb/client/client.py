@@ -934,9 +934,9 @@ class Client:
             max_stall: How long this process may be unresponsive, as under a C call that holds the
                 GIL, and keep its events. Leases then last at least 1.5 times as long. The events
                 still move at once if the process dies, and after the ack timeout if its host does.
-            slots: How many events the application works on at once. A keyed, fair or rate-limited group
-                then sends it only what it can start soon. And whatever `max_stall` is, the events
-                that a frozen process has not started move to other members.
+            slots: How many events the application works on at once. It is then sent only what it
+                can start soon, and hands back what other members overtake. And whatever
+                `max_stall` is, the events that a frozen process has not started move too.
             reserves: Whether the application prefetches with `poll(reserve=True)`. A key at its
                 `key_concurrency` then goes on without a prefetched event while another member is idle.
 

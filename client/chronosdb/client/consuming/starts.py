@@ -6,8 +6,6 @@ before. The second condition is needed because the process may have been frozen,
 messages it has read are long out of date (guarantee I30).
 
 A node's events are numbered from 0 in the order of their arrival.
-
-A node's events are numbered from 0 in the order of their arrival.
 """
 
 from __future__ import annotations

@@ -62,10 +62,9 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     of leader or a reconnect. `holds_nothing` saves the wait for that answer: the member has neither
     events nor unconfirmed acks.
 
-    `slots` is the number of events that the client works on at once, or 0 if it does not say. A
-    keyed, fair or rate-limited group sends such a client only the events that it can start soon.
-    The client must send `Starting`, and obey `TakenBack`. Nodes below feature level 5 ignore
-    `slots`.
+    `slots` is the number of events that the client works on at once, or 0 if it does not say. Such
+    a client is sent only the events that it can start soon. It must send `Starting`, and obey
+    `TakenBack`. Nodes below feature level 5 ignore `slots`.
     """
 
     subscription: SubscriptionId

@@ -109,6 +109,8 @@ class OvertakingWatch:
             pool.sole.slots.is_shared = False
             pool.sole.slots.lift_cap()
             pool.sole.wake()
+        if len(pool.members) == 2:  # An only member may have held its events for a long time.
+            self._review()
         self._schedule()
 
     def close(self) -> None:
