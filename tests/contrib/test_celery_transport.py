@@ -129,19 +129,19 @@ def test_the_prefetch_count_limits_unacked_messages_and_can_grow(connection):
 
 
 def test_a_busy_consumer_buffers_little_of_each_queue(connection, db, name):
-    many = [Queue(f"jobs{n}") for n in range(3)]
+    many = [Queue(f"jobs{n}") for n in range(4)]
     receiver = Receiver(connection, *many, prefetch_count=1)
     send(connection, "long", many[0])
     assert receiver.next().payload == "long"
-    for queue in many * 5:
+    for queue in many * 8:
         send(connection, "later", queue)
 
     def leased():
         groups = [db.group(f"{name}.{queue.name}", "celery") for queue in many]
         return [sum(row.leased for row in group.partitions) for group in groups]
 
-    until(lambda: min(leased()) > 0 and leased()[0] > 1)
-    assert leased() == [2, 1, 1]
+    until(lambda: min(leased()) > 1)
+    assert sum(leased()) <= 17
 
 
 def test_an_idle_consumer_gets_what_a_busy_one_has_not_prefetched(connection):

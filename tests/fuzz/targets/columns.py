@@ -13,6 +13,7 @@ import msgspec
 
 from chronosdb.client.administration.dead_letters import _letters as letters_of
 from chronosdb.client.consuming.chunk import Chunk
+from chronosdb.client.consuming.suspends import Suspends
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.results import page_events
 from chronosdb.node.api.transactions import _decoded as decode_effects
@@ -130,7 +131,9 @@ def _reply(data: bytes) -> Feature:
 def _read(message: Any) -> int | None:
     match message:
         case m.Deliver():
-            attachment = SimpleNamespace(account=None, starts=None, age_s=0)  # Nothing is acked.
+            # Nothing is acked, and the machine is never suspended.
+            suspends = Suspends(None, lambda: 0.0)
+            attachment = SimpleNamespace(account=None, starts=None, age_s=0, suspends=suspends)
             chunk = Chunk(message, attachment)
             return min(
                 5, len([chunk.positions[i] + chunk.attempts[i] for i in range(chunk.batch.count)])

@@ -232,6 +232,7 @@ class NodeSubscription:
     def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
         """Tell the node which events have not started, after releasing them if it asks for that."""
         if inquiry.release:
+            attachment.idle = False
             self._inbox.recall(inquiry.partition)
             self._inbox.maybe_idle.set()
             self.return_credits()

@@ -1,7 +1,8 @@
 """How many messages a channel lets wait in the client's buffer, over all its queues and priorities.
 
-The feeds share one prefetch count's worth. A feed whose messages are taken quickly also gets twice as
-many as were just taken, so that its consumer never waits for the network.
+The feeds of one band of priorities share one buffer, of about two prefetch counts. Each band has its
+own, so that an urgent one has its next messages ready. A feed whose messages are taken quickly also
+gets twice as many as were just taken, so that its consumer never waits for the network.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ _NODES_MAX: Final = 8
 
 
 def most_credits(prefetch: int) -> int:
-    """Return the most credits of a feed: the prefetch count plus room for a buffer."""
+    """Return the most credits of a feed: the prefetch count plus a band's buffer."""
     # The client grants credits when half are free. The buffer must not run empty before that.
     return min(3 * prefetch + 8, prefetch + 1024)
 
@@ -64,4 +65,4 @@ class Allowance:
     def _wanted_spare(self, prefetch: int, feeds: int) -> int:
         # One message says nothing of the speed.
         recent = max(0, self._taken + self._taken_before - 1)
-        return max(self._least, prefetch // feeds) + 2 * recent
+        return max(self._least, (most_credits(prefetch) - prefetch) // feeds) + 2 * recent

@@ -36,7 +36,7 @@ Identity: TypeAlias = tuple[str, int, int, int]
 class Feed:
     """A subscription to one topic, for the consumer with the given `tag`.
 
-    It is one of `feeds` that share the channel's `prefetch` count. A consumer with `slots` reserves
+    It is one of `feeds` that share a band's buffer; see `budget`. A consumer with `slots` reserves
     its messages, and calls `Leases.start` before it works on one.
     """
 
@@ -167,7 +167,7 @@ class Leases:
             tag,
             rank,
             prefetch=self._prefetch,
-            feeds=len(self._feeds) + 1,
+            feeds=1 + sum(feed.rank[0] == rank[0] for feed in self._feeds),
             wake=self._wake,
             slots=slots if reserves else None,
         )
@@ -288,8 +288,9 @@ class Leases:
     def _review(self, feeds: list[Feed]) -> None:
         """Give feeds their part of the buffer; see `budget`."""
         held = Counter(lease.feed for lease in list(self._held.values()))
+        bands = Counter(feed.rank[0] for feed in self._feeds)
         for feed in feeds:
-            if feed.allowance.review(held[feed], self._prefetch, max(1, len(self._feeds))):
+            if feed.allowance.review(held[feed], self._prefetch, max(1, bands[feed.rank[0]])):
                 feed.events.set_credits(feed.allowance.credits)
 
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:

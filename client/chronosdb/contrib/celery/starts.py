@@ -34,7 +34,7 @@ def check_starts() -> None:
 
 def _on_received(sender: Any, request: Any, **_: Any) -> None:
     """Wrap the last method that this worker's pool calls on a request before its task runs."""
-    message = getattr(request, "message", None)
+    message: Any = getattr(request, "message", None)
     if not getattr(message, "is_reserved", False):
         return
     if not _is_put_off(sender, request):
