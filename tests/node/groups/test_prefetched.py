@@ -29,7 +29,8 @@ async def test_a_pause_takes_back_a_prefetched_event(db, events, ack):
     await running.extend(60)
     await db.resume_group("t", "g")
     again = await events.receive(1)
-    assert (again.message_id, again.attempt) == ("b", 1)
+    assert again.message_id == "b"
+    assert again.attempt == 1
 
 
 async def test_a_prefetched_event_can_be_cancelled(db, events):
