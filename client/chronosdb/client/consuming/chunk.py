@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
@@ -37,8 +38,10 @@ class Chunk:
         "end",
         "handed",
         "has_moved",
+        "is_recalled",
         "lease_s",
         "marks",
+        "movable",
         "nbytes",
         "number",
         "offsets",
@@ -53,6 +56,7 @@ class Chunk:
         "source",
         "starts",
         "suspicion",
+        "uncounted_s",
     )
 
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
@@ -71,6 +75,8 @@ class Chunk:
         #: Set once the leases have moved to another node or connection. Only the events that had
         #: started keep theirs.
         self.has_moved = False
+        #: Set before the event loop gives up the reserved events, which other threads may be starting.
+        self.is_recalled = False
         self.partition = message.partition
         self.sent_ms = message.sent_ms
         #: The group's generation. Acks carry it, so that they do not count after a group reset.
@@ -90,14 +96,17 @@ class Chunk:
         self.lease_s = message.lease_ms / 1000
         #: One byte per event, or empty if no event needs a claim.
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
-        if attachment.age_s > self.lease_s / 2 and attachment.cooperative:
-            # The process was frozen, or the node's clock has stepped back. Only the node knows
-            # whether the leases still hold.
-            self.suspicion = bytes(max(level, CLAIMED) for level in self.suspicion or self.marks)
+        if attachment.age_s > self.lease_s / 2:
+            self._require_claims()  # The process was frozen, or the node's clock has stepped back.
+        #: See `Suspends`.
+        self.uncounted_s = attachment.suspends.before_delivery()
         #: The events that left the buffer, and wait for the response to a claim.
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
         self.reserved: set[int] = set()
+        #: The events that may go to another member while they are reserved. Other threads may add
+        #: to it.
+        self.movable: set[int] = set()
         #: The events whose leases are renewed up to `max_runtime`, such as those inside a `with`
         #: block. Other threads may add to it.
         self.running: set[int] = set()
@@ -117,6 +126,18 @@ class Chunk:
         self.nbytes = 0
         return self
 
+    def check_for_suspend(self) -> None:
+        """Have the events claimed, if the machine was suspended after they were sent. Thread-safe."""
+        if self.attachment.suspends.has_occurred_since(self.uncounted_s):
+            self._require_claims()
+            self.uncounted_s = math.inf
+
+    def _require_claims(self) -> None:
+        """Have each event claimed, because only the node knows whether its lease still holds."""
+        if self.attachment.cooperative:
+            levels = self.suspicion or bytes(len(self.marks))
+            self.suspicion = bytes(max(level, CLAIMED) for level in levels)
+
     def set_attempt(self, index: int, attempt: int) -> None:
         """Change an event's attempt number, so that it continues under a later delivery's lease."""
         if self.attempts.readonly:
@@ -131,6 +152,14 @@ class Chunk:
         """Return the indices of the events that the application has and has not settled."""
         marks = self.marks[: self.handed]
         return [i for i, mark in enumerate(marks) if mark == OPEN and i not in self.claiming]
+
+    def unstarted(self) -> list[int]:
+        """Return the indices of the reserved events that still have their leases."""
+        return [index for index in sorted(self.reserved) if self.marks[index] == OPEN]
+
+    def waits_for_slot(self) -> bool:
+        """Tell whether the application has yet to get to a movable event, even one that has moved."""
+        return any(self.marks[index] != SETTLED for index in self.movable & self.reserved)
 
     def is_leased(self, index: int) -> bool:
         """Tell whether an event is unsettled, and its lease is not known to have ended."""

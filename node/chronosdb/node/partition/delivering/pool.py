@@ -27,6 +27,13 @@ class Pool:
         self._idle: OrderedDict[int, Member] = OrderedDict()
         #: The callbacks of the partitions that wait for a member with capacity, as an ordered set.
         self._waiting: dict[Callable[[], None], None] = {}
+        #: How often a member has reported that it has finished events.
+        self.finished = 0
+        #: The number of the latest delivery, and of the latest that is known to have started.
+        self.delivered = 0
+        self.started = 0
+        #: The members that may hold an event that runs alone, by id; see `isolation.py`.
+        self.isolating: dict[int, Member] = {}
         for member in members:
             self.add(member)
 
@@ -45,6 +52,7 @@ class Pool:
         del self.members[member.id]
         self._ready.pop(member.id, None)
         self._idle.pop(member.id, None)
+        self.isolating.pop(member.id, None)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
 
     def offer(self, member: Member) -> None:
@@ -75,6 +83,20 @@ class Pool:
         if (sole := self.sole) is not None:
             return [sole] if sole.idle and sole.capacity() > 0 else []
         return list(islice(_able(self._idle, only_idle=True), limit))
+
+    def has_other(self, member: Member) -> bool:
+        """Tell whether any member but this one has capacity."""
+        return any(other is not member for other in self.candidates())
+
+    def note_finished(self, member_id: int | None) -> None:
+        """Record that a member has acked or nacked events."""
+        self.finished += 1
+        if member_id in self.members:
+            self.members[member_id].go_on()
+
+    def prefer(self, member: Member) -> None:
+        """Move an idle member ahead of the others."""
+        self._idle.move_to_end(member.id, last=False)
 
     def end_turn(self, member: Member) -> None:
         """Move a member that was sent events behind the others."""

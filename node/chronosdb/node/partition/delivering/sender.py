@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
@@ -43,6 +44,9 @@ _GAPS_PER_TURN: Final = 512
 #: once.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
+#: Under these holds, a turn goes on until a later step stops it. A group must reach its gate, for
+#: example, to get a place in the line there.
+_PREPARED: Final = frozenset({None, Hold.PAUSE, Hold.LIMIT, Hold.SWEEP})
 
 
 class Sender:
@@ -62,6 +66,7 @@ class Sender:
         spawn: Spawn,
         turn: Callable[[Group], None],
         expirer: Expirer,
+        holds: Holds,
     ) -> None:
         self._state = state
         self._committer = committer
@@ -70,10 +75,7 @@ class Sender:
         self._spawn = spawn
         self._turn = turn
         self.expirer = expirer
-        #: The groups that get no deliveries for a moment, while events are withdrawn.
-        self.held: set[str] = set()
-        #: Whether no group gets deliveries, because a split waits for their leases to end.
-        self.holds_all = False
+        self._holds = holds
 
     def send(self, group: Group, now: Instant) -> bool:
         """Send a consumer group's members as many events as they can accept.
@@ -99,9 +101,9 @@ class Sender:
                 group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
             )
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
-            grants = group.queue.take(
-                member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
-            )
+            if not (grants := group.lease(member, limit, end, now, lease_ms)):
+                taken += _SLICE_COST
+                continue
             upto = sum([stop - start for start, stop, _ in grants])
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now.wall_ms)
@@ -136,10 +138,14 @@ class Sender:
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
             group.count_slots(member)
-            if isinstance(group.reader, KeyedReader):
-                group.host.wake()  # There is room for more keys.
+            self._read_more_keys(group)
         group.reader.release()
         return False
+
+    def _read_more_keys(self, group: Group) -> None:
+        """Have a keyed or fair group read more keys, now that events have left its look-ahead."""
+        if isinstance(group.reader, KeyedReader):
+            group.host.wake()
 
     def _by_clock(self, frame: Deliver) -> Deliver:
         """Convert a frame's publish times from log time to the clock's time."""
@@ -163,10 +169,7 @@ class Sender:
         This also prepares those events: it settles the gaps that compaction has left, and reads the
         keys that a keyed or fair group needs.
         """
-        is_shut = group.has_letter_backlog or group.name in self.held or self.holds_all
-        if group.queue.withheld.count and group.mode == "ordered":
-            is_shut = True  # Later events must not overtake the withheld ones.
-        end = 0 if is_shut else self._committer.end_position
+        end = self._committer.end_position if self._holds.as_leader(group) in _PREPARED else 0
         end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
         if (
             isinstance(reader := group.reader, KeyedReader)
