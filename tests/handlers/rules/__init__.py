@@ -11,17 +11,17 @@ TIMED = frozenset(rule.__name__ for rule in (*waiting.RULES, *topic.TIMED_RULES)
 def judge(program, history):
     """Return all violations."""
     conditions = Conditions(program, history)
-    findings = [one._replace(tags=one.tags.union(conditions.tags)) for one in history.findings]
+    findings = list(history.findings)
     for rule in (*topic.RULES, *topic.TIMED_RULES):
         findings += _apply(rule, conditions, "")
     for group in program.groups:
         view = GroupView(conditions, group)
         for rule in (*starts.RULES, *waiting.RULES):
-            findings += _apply(rule, view, f"{group.name}: ")
+            findings += _apply(rule, view, f"{group.name}: ", *view.tags)
     return findings
 
 
-def _apply(rule, subject, prefix):
+def _apply(rule, subject, prefix, *common):
     for violation in rule(subject):
         text, *tags = (violation,) if isinstance(violation, str) else violation
-        yield Finding(rule.__name__, prefix + text, frozenset({*subject.tags, *tags}))
+        yield Finding(rule.__name__, prefix + text, frozenset({*common, *tags}))

@@ -69,13 +69,6 @@ class Conditions:
         late = [one.value for one in publishes if overlap(self.splits, 0, one.end_s)]
         return {job.key for via, jobs, _ in late if via == "kafka" for job in jobs}
 
-    @property
-    def tags(self):
-        """The tags of all findings."""
-        backups = [one for one in self.history.read("backup") if overlap(self.splits, *one[1:3])]
-        restored = {one.begin_s for one in backups} & {one[0] for one in self.history.restores}
-        return ("restored from a split's backup",) * bool(restored)
-
 
 class GroupView:
     """One group's part of a history."""
@@ -85,7 +78,7 @@ class GroupView:
         self.program = conditions.program
         self.history = history = conditions.history
         self.group = group
-        self.tags = (*conditions.tags, group.mode, *group.kinds)
+        self.tags = (group.mode, *group.kinds)
         self.lives = [one for one in history.lives if one.group is group]
         self.calls = [one for one in history.calls if one.life.group is group]
         self.calls.sort(key=lambda call: call.start_s)
