@@ -934,9 +934,9 @@ class Client:
             max_stall: How long this process may be unresponsive, as under a C call that holds the
                 GIL, and keep its events. Leases then last at least 1.5 times as long. The events
                 still move at once if the process dies, and after the ack timeout if its host does.
-            slots: How many events the application works on at once. A keyed, fair or rate-limited group
-                then sends it only what it can start soon. And whatever `max_stall` is, the events
-                that a frozen process has not started move to other members.
+            slots: How many events the application works on at once. It is then sent only what it
+                can start soon, and hands back what other members overtake. And whatever
+                `max_stall` is, the events that a frozen process has not started move too.
             reserves: Whether the application prefetches with `poll(reserve=True)`. A key at its
                 `key_concurrency` then goes on without a prefetched event while another member is idle.
 
@@ -959,7 +959,13 @@ class Client:
         runtime_s = None
         if max_runtime is not None:
             runtime_s = span_ms("max_runtime", max_runtime, MAX_DELAY_MS) / 1000
-        inbox = Inbox(check_credits(credits), runtime_s, self._isolation, options.slots)
+        inbox = Inbox(
+            check_credits(credits),
+            runtime_s,
+            self._isolation,
+            options.slots,
+            self._seams.uncounted_s,
+        )
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         self._inboxes.append(inbox)

@@ -19,6 +19,7 @@ from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.log import log
+from chronosdb.client.runtime.seams import system_uncounted_s
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
 from chronosdb.wire import messages as m
@@ -39,7 +40,9 @@ class Inbox:
         max_runtime_s: float | None = None,
         isolation: IsolationLock | None = None,
         slots: int = 0,
+        uncounted_s: Callable[[], float] = system_uncounted_s,
     ) -> None:
+        self.uncounted_s = uncounted_s
         #: How many events the application works on at once; 0 if it does not say.
         self._slots = slots
         #: Fires when an announcement of starts is prepared. `Membership._watch_starts` then watches
@@ -75,6 +78,8 @@ class Inbox:
         #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
+        #: The chunks with movable events that have moved, which the application may not know yet.
+        self._moved: set[Chunk] = set()
         self.refusals = Refusals()
         #: Called when credits became free without an action of the application, to grant them
         #: again.
@@ -89,7 +94,11 @@ class Inbox:
     def is_idle(self) -> bool:
         """Whether the application could start an event now, and none is buffered."""
         wants_event = self.waiting > 0 or self._unserved
-        return wants_event and not self._chunks and self._isolated is None and self.has_free_slot()
+        if not wants_event or self._chunks or self._isolated is not None:
+            return False
+        self._moved = set(filter(Chunk.waits_for_slot, self._moved))
+        is_behind = self._moved or any(map(Chunk.waits_for_slot, self.leases))
+        return not is_behind and self.has_free_slot()
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
@@ -148,17 +157,14 @@ class Inbox:
 
         Return the seconds that are left of each moved lease, by the index of its event.
         """
-        # Set this first, because another thread may be starting a reserved event.
-        chunk.has_moved = True
+        chunk.has_moved = chunk.is_recalled = True
         if chunk.handed < chunk.end:
             self._release_from(chunk, chunk.handed)
-        unstarted = [i for i in sorted(chunk.reserved | chunk.claiming) if chunk.marks[i] == OPEN]
-        chunk.release(unstarted, "unstarted")
+        self._give_up(chunk, chunk.reserved | chunk.claiming)
         chunk.attachment = attachment
         self.leases.orphans.add(chunk)
-        lost = sum(chunk.lose(index, index + 1) for index in unstarted)
         kept = dict(self.leases.remaining(chunk, attachment.connection.received_s))
-        lost += sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
+        lost = sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
         self._free(chunk, lost)
         return kept
 
@@ -175,22 +181,41 @@ class Inbox:
         self._notify()
 
     def share(self, partition: int, *, keep_half: bool) -> None:
-        """Return a partition's buffered events to the group: all of them, or the newer half."""
+        """Return a partition's buffered and movable events to the group: all, or the newer half."""
         chunks = [chunk for chunk in self._chunks if chunk.partition == partition]
-        keep = sum(chunk.end - chunk.handed for chunk in chunks) // 2 if keep_half else 0
+        movable = {
+            chunk: [index for index in chunk.unstarted() if index in chunk.movable]
+            for chunk in self.leases
+            if chunk.partition == partition and chunk.movable
+        }
+        count = sum(map(len, movable.values())) + sum(chunk.end - chunk.handed for chunk in chunks)
+        keep = count // 2 if keep_half else 0
+        for chunk, indices in movable.items():
+            if indices[keep:]:
+                chunk.is_recalled = True
+                self._give_up(chunk, chunk.reserved.intersection(indices[keep:]))
+            keep = max(0, keep - len(indices))
         for chunk in chunks:
             kept = min(keep, chunk.end - chunk.handed)
             keep -= kept
             self._release_from(chunk, chunk.handed + kept)
 
-    def buffered(self, account: NodeCredits, partition: int) -> list[Run]:
-        """Return the positions of the buffered events that came from one node and partition."""
+    def recall(self, partition: int) -> None:
+        """Return all of a partition's unstarted events to the group, even the reserved ones."""
+        self.share(partition, keep_half=False)
+        for chunk in self.leases:
+            if chunk.partition == partition and chunk.reserved:
+                chunk.is_recalled = True
+                self._give_up(chunk, chunk.reserved)
+
+    def unstarted(self, account: NodeCredits, partition: int) -> list[Run]:
+        """Return the positions of the buffered and reserved events of one node and partition."""
         return runs_of(
             [
-                position
-                for chunk in self._chunks
+                chunk.positions[index]
+                for chunk in self.leases
                 if chunk.partition == partition and chunk.account is account
-                for position in chunk.positions[chunk.handed : chunk.end]
+                for index in (*chunk.unstarted(), *range(chunk.handed, chunk.end))
             ]
         )
 
@@ -283,6 +308,7 @@ class Inbox:
                 stop = min(stop, starts.announced - chunk.number)
                 if stop <= start or now_s >= starts.fresh_until_s:
                     break
+            chunk.check_for_suspend()
             if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
                 break
             if starts is not None:
@@ -298,6 +324,8 @@ class Inbox:
         self.activity.record()
         for part in slices:
             self._free(part.chunk, part.settle())
+            if part.chunk.movable:
+                self.maybe_idle.set()
 
     async def end_isolations(self) -> None:
         """Resume handing out events whenever an isolated event has finished, until cancelled."""
@@ -380,6 +408,14 @@ class Inbox:
         if self._isolated is not None:
             self._isolated = None
             self._isolation.release()
+
+    def _give_up(self, chunk: Chunk, indices: set[int]) -> None:
+        """Release events that have left the buffer and not started, so that they never start."""
+        unstarted = [index for index in sorted(indices) if chunk.marks[index] == OPEN]
+        chunk.release(unstarted, "unstarted")
+        if chunk.movable:
+            self._moved = set(filter(Chunk.waits_for_slot, (*self._moved, chunk)))
+        self._free(chunk, sum(chunk.lose(index, index + 1) for index in unstarted))
 
     def _release_from(self, chunk: Chunk, start: int) -> None:
         """Return a chunk's buffered events from index `start` on to the group."""

@@ -11,12 +11,14 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from chronosdb.node.configuration.worker_addresses import start_order
 from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
+from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.problems import NOTICE, ProblemKind
@@ -55,6 +57,7 @@ async def survey_partitions(
         for name, node in view.nodes.items()
         if name in running and node.state in {NodeState.ALIVE, NodeState.DRAINING}
     }
+    machine_of = view.machine_of()
     unserved = {(name, *one) for name, reading in readings.items() for one in reading.unserved}
     for topic in view.topics.values():
         affected: dict[ProblemKind, list[int]] = {}
@@ -65,7 +68,9 @@ async def survey_partitions(
             survey.led[leader] += 1
             survey.replicas.update(topic.replicas[index])
             served = leader in running and (leader, topic.id, index) not in unserved
-            for kind in _faults(topic, index, up, served=served, expect_replicas=expect_replicas):
+            for kind in _faults(
+                topic, index, up, machine_of, served=served, expect_replicas=expect_replicas
+            ):
                 survey.affected[kind] += 1
                 affected.setdefault(kind, []).append(index)
             await pacer.step()
@@ -74,19 +79,29 @@ async def survey_partitions(
 
 
 def _faults(
-    topic: TopicInfo, index: int, up: set[str], *, served: bool, expect_replicas: bool
+    topic: TopicInfo,
+    index: int,
+    up: set[str],
+    machine_of: MachineOf,
+    *,
+    served: bool,
+    expect_replicas: bool,
 ) -> Iterator[ProblemKind]:
     isr = topic.isrs[index]
-    in_sync = len(up.intersection(isr))
+    running = up.intersection(isr)
+    in_sync = len(running)
+    machines = machine_count(running, machine_of)
+    bound_for = topic.target(index) or topic.replicas[index]
     wanted = len(topic.target(index)) or max(
         len(topic.replicas[index]), topic.settings.get("replication", 1)
     )
     min_insync = topic.settings.get("min_insync") or default_min_insync(wanted)
+    machines_needed = min(quorum(machine_count(isr, machine_of)), min_insync)
     if not served:
         yield ProblemKind.NO_LEADER
-    elif in_sync < min(quorum(len(isr)), min_insync):
+    elif in_sync < min(quorum(len(isr)), min_insync) or machines < machines_needed:
         yield ProblemKind.NO_QUORUM
-    if in_sync < wanted:
+    if in_sync < wanted or machines < machine_count(bound_for, machine_of):
         yield ProblemKind.UNDER_REPLICATED
     if expect_replicas and wanted == 1:
         yield ProblemKind.SINGLE_REPLICA
@@ -140,13 +155,15 @@ def single_points_of_failure(
         yield problem if is_problem else replace(problem, severity=NOTICE)
 
 
-def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+def node_problems(
+    nodes: Sequence[m.NodeState], *, is_standalone: bool = False
+) -> Iterator[m.Problem]:
     """Report nodes that are down, and differing time zone data or cron library versions."""
     machines: dict[str, list[m.NodeState]] = {}
     for node in nodes:
         machines.setdefault(node.machine_name, []).append(node)
     for name, members in machines.items():
-        yield from _machine_problems(name, members)
+        yield from _machine_problems(name, members, is_standalone=is_standalone)
     calendars: dict[str, list[str]] = {}
     for node in nodes:
         if node.calendar:
@@ -158,20 +175,47 @@ def node_problems(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
         )
 
 
-def _machine_problems(name: str, nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+def _machine_problems(
+    name: str, nodes: Sequence[m.NodeState], *, is_standalone: bool
+) -> Iterator[m.Problem]:
     """Report a machine's nodes that are down. If all of them are, that is one problem."""
     missing = [node for node in nodes if not node.reached and not _is_retired(node)]
-    if missing and len(nodes) > 1 and not any(node.reached for node in nodes):
-        message = f"machine {name} does not respond; start it, or replace it"
+    if missing and not is_standalone and not any(node.reached for node in nodes):
+        message = (
+            f"{'machine' if nodes[1:] else 'node'} {name} does not respond; start it, or replace it:"
+            " after the loss of its disk, run `chronos cluster replace` on it, and if it is gone for"
+            f" good, `chronos cluster remove {name} --force`"
+        )
         yield ProblemKind.NODE_DOWN.problem(message, node=name)
         return
     for node in nodes:
         if node in missing:
-            message = f"node {node.name} does not respond; start it, or replace it"
+            message = f"node {node.name} does not respond; see its machine's log"
+            if is_standalone:
+                message += ". If its files are lost, run `chronos backup restore`"
+            elif node is not min(nodes, key=lambda one: start_order(one.name, one.peer_address)):
+                message += (
+                    f". If its files are lost, run `chronos cluster remove {node.name} --force`"
+                )
             yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
         elif node.state == NodeState.FENCED:
             message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
             yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+
+
+def shared_addresses(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:
+    """Give a notice for each client address that several nodes advertise."""
+    holders: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.address and node.reached:
+            holders.setdefault(node.address, []).append(node.name)
+    for address, names in holders.items():
+        if names[1:]:
+            message = (
+                f"nodes {abbreviated(names)} are all advertised at {address}, so clients reach only"
+                " one of them; give each machine its own `advertise` host, or its own `workers_port`"
+            )
+            yield m.Problem("address_shared", NOTICE, "", "", message)
 
 
 def _is_retired(node: m.NodeState) -> bool:

@@ -13,6 +13,7 @@ import msgspec
 from chronosdb.node.health.availability import (
     metadata_problems,
     node_problems,
+    shared_addresses,
     single_points_of_failure,
     survey_partitions,
 )
@@ -30,6 +31,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 from chronosdb.raft import NodeState as State
+from chronosdb.raft.machine.by_machine import MachineOf
 from chronosdb.raft.machine.sites import count_machines, sites_of
 from chronosdb.sched import TZDATA_RELEASE
 from chronosdb.wire import messages as m
@@ -121,7 +123,10 @@ class Overview:
             info = view.topics.get(topic)
             if info is None:
                 raise NotFound(f"there is no topic {topic!r}")
-            partitions = [_partition(info, p, reports.lags) for p in range(info.partitions)]
+            machine_of = view.machine_of()
+            partitions = [
+                _partition(info, p, reports.lags, machine_of) for p in range(info.partitions)
+            ]
         return await self._cluster(view, reports), partitions
 
     async def _collect(self, topic: str | None) -> _Reports:
@@ -160,9 +165,13 @@ class Overview:
         leader = self._metadata.leader or ""
         if leader not in reports.readings:
             leader = ""
-        shared = [*metadata_problems(voters, leader, reports.readings), *node_problems(nodes)]
+        shared = [
+            *metadata_problems(voters, leader, reports.readings),
+            *node_problems(nodes, is_standalone=self._one_machine),
+        ]
         reported = [problem for one in reports.readings.values() for problem in one.problems]
-        if not self._one_machine and not self._fanout.standalone:
+        if not self._one_machine:
+            reported += bounded(shared_addresses(nodes))
             running = {*reports.readings, *heard}
             found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
             reported += bounded(found)
@@ -229,9 +238,9 @@ def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int)
 
 
 def _partition(
-    info: TopicInfo, partition: int, lags: Mapping[tuple[int, str], int]
+    info: TopicInfo, partition: int, lags: Mapping[tuple[int, str], int], machine_of: MachineOf
 ) -> m.PartitionState:
-    leaving = info.leaving(partition)
+    leaving = info.leaving(partition, machine_of)
     copies = [
         m.CopyState(
             node,

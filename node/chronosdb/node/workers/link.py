@@ -10,7 +10,7 @@ LINK_VARIABLE: Final = "CHRONOSDB_SUPERVISOR"
 
 
 class SupervisorLink(msgspec.Struct, frozen=True):
-    """How a worker and its supervisor share the machine's HTTP port."""
+    """How a worker and its supervisor share the machine's HTTP port and status."""
 
     #: Signs the HTTP requests between the processes.
     secret: str = ""
@@ -20,6 +20,9 @@ class SupervisorLink(msgspec.Struct, frozen=True):
     private: str = ""
     #: The descriptor through which the worker receives connections to `public`.
     channel: int = -1
+    #: The descriptor through which it receives the supervisor's findings. A supervisor of 0.6.0
+    #: passes none, and restarts workers with the new files once those are installed.
+    findings: int = -1
 
 
 LINK_DECODER: Final = msgspec.json.Decoder(SupervisorLink)
