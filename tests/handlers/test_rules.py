@@ -131,6 +131,13 @@ def test_a_frozen_worker_keeps_few_events_and_not_for_ever(kept, thaw_s, rules):
     assert broken(program, history) - {"no_overtaking"} == rules
 
 
+@pytest.mark.parametrize(("thaw_s", "is_broken"), [(50, True), (70, False)])
+def test_a_frozen_worker_keeps_its_running_job_until_the_idle_timeout(thaw_s, is_broken):
+    program, history = case([(A, 0), (A, thaw_s - 5, 1)], workers=2)
+    history.lives[0].stalls.append((0.1, thaw_s))
+    assert ("no_needless_repeat" in broken(program, history)) == is_broken
+
+
 def test_an_event_that_was_published_to_a_frozen_worker_must_move():
     program, history = case([(A, 50)], workers=2)
     history.lives[0].stalls.append((-1, 50))

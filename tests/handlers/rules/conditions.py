@@ -15,6 +15,8 @@ RECOVERY_S = 15.0
 #: The same after an orderly change of leader.
 _HANDOVER_S = 8.0
 _MOVES = ("transfer", "drain", "rebalance", "add_machine", "change_workers", "finalize")
+#: A simulated host has no kernel that answers for a frozen process, so the idle timeout applies.
+_IDLE_S = 59.0
 _REAL_TRANSIT_S = 1.0
 _REAL_SLACK_S = 3.0
 
@@ -170,12 +172,13 @@ class GroupView:
         is_impatient = life.plan.kind in {*OVER_HTTP, "batches"}
         if is_impatient and is_unsettled and self.program.ack_timeout_s < RECOVERY_S:
             return True
+        longest_s = min(life.plan.timeout_s, inf if self.program.is_real else _IDLE_S)
         return any(
             is_impatient
             or life.was_killed
             or overlap([(time_s, time_s) for time_s in life.evicted_s], *stall)
-            or stall[1] - stall[0] > life.plan.timeout_s
+            or stall[1] - stall[0] > longest_s
             or overlap(self.around.unsettled, *stall)
-            for stall in life.stalls
+            for stall in union(life.stalls)
             if overlap([stall], *span)
         )
