@@ -94,7 +94,7 @@ campaign: $(READY) ## repeat the fault injection with successive seeds: make cam
 
 # The seeds of `make pairs SEED=7` begin at 7000.
 pairs: S := $(or $(SEED),1)
-pairs: $(READY) ## run random programs until all features have met (under an hour; needs Node and redis-server)
+pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (needs Node and redis-server)
 	npm ci --ignore-scripts --prefix client/typescript
 	$(BIN)/python -m tests.handlers --pairs -j 3 real:$(S)000..$(S)020 twin:$(S)000..$(S)007 cluster:$(S)000..$(S)079 node:$(S)000..$(S)249
 

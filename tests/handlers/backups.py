@@ -61,7 +61,7 @@ class Backups:
         stage = self._world.stage
         for backup in self.taken:
             async with trio.open_nursery() as nursery:
-                node = Machine(nursery, {}, start_ms=stage.ms_at(trio.current_time()))
+                node = Machine(nursery, {}, start_ms=stage.ms_at(0))
                 backup.vault.restore(node, backup.number, paused=True)
                 await node.start()
                 try:

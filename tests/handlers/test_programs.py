@@ -99,7 +99,7 @@ def check_real(program, folder):
     """A busy test machine can break the rules that limit a wait, so those are left out."""
     history, findings = trial(replace(program, is_real=True), folder)
     assert [one for one in findings if one.rule not in TIMED and not known_as(one)] == []
-    assert {one.life.plan for one in history.calls} >= {one for _, one in program.places}
+    assert {one.life.group.name for one in history.calls} == {one.name for one in program.groups}
 
 
 @needs_node

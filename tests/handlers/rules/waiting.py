@@ -238,8 +238,10 @@ def _outranks(view, job, other):
     while view.around.splits and 2 * count <= PARTITIONS_MAX:
         count *= 2
     partitions = {partition_for(one.key.encode(), b"", count) for one in (job, other)}
+    # A Kafka producer that has not heard of a split chooses among the former partitions.
+    is_together = len(partitions) == 1 and not view.around.about(job, other)
     is_shared = view.group.mode == "shared" or job.is_side
-    return is_shared and len(partitions) == 1 and view.precedes(job, other)
+    return is_shared and is_together and view.precedes(job, other)
 
 
 def batches_stay_large(view):

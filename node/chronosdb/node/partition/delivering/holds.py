@@ -32,7 +32,7 @@ class Hold(StrEnum):
 class Holds:
     """The holds on one partition's groups.
 
-    Whoever ends a hold must wake the dispatcher. `may_send` is false while another node may lead.
+    Ending a hold must also wake the dispatcher. `may_send` is false while another node may lead.
     """
 
     def __init__(self, may_send: Callable[[], bool]) -> None:
