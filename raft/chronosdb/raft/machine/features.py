@@ -30,6 +30,8 @@ class FeatureLevel(IntEnum):
     V4 = 4
     #: Version 0.6.0.
     V5 = 5
+    #: Version 0.7.0.
+    V6 = 6
 
 
 #: The highest level that this version supports.
