@@ -197,6 +197,10 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
         assert result_of(site.send("flaky", "retried", 0.05)) == 2
         result = site.send("blocked", "long")
         until(lambda: site.times("long"))
+        if pool == "prefork":
+            # At a shutdown, Celery forgets a task whose start the child has not reported yet. That
+            # child then waits 30 s for its result to be read.
+            until(lambda: site.app.control.inspect(limit=1, timeout=20).active()["one@test"])
         worker.terminate()
         time.sleep(1)
         assert db.story(f"{name}.celery", result.id).of("celery").state == "running"
