@@ -94,6 +94,19 @@ async def test_an_event_that_kills_its_workers_becomes_a_dead_letter_alone(scene
 
 
 @pytest.mark.soak
+async def test_a_job_that_was_killed_twice_does_not_keep_a_whole_worker(scene):
+    await scene.create(ack_timeout_ms=2000)
+    await scene.publish({"long": scene.gated})
+    for count in (1, 2, 3):
+        worker = await scene.start(concurrency=2)
+        await until(lambda count=count: len(scene.ids()) == count)
+        if count < 3:
+            worker.kill()
+    await scene.publish({"short": {}})
+    await scene.started("short")
+
+
+@pytest.mark.soak
 async def test_a_worker_whose_calls_hang_goes_on_or_exits_with_an_error(scene):
     scene.needs("timeouts")
     await scene.create(max_attempts=2)

@@ -35,7 +35,7 @@ export type Story<T = unknown> = Decoded<WithId<Schemas["Story"]>, T>;
 export type ReplayedEvent<T = unknown> = Decoded<WithId<Schemas["ReplayedEvent"]>, T>;
 /** An event in a handler. */
 export type Delivery<T = unknown> = Decoded<
-  Omit<WithId<Schemas["Delivery"]>, "receipt" | "suspicion" | "sent_ts">,
+  Omit<WithId<Schemas["Delivery"]>, "receipt" | "suspicion" | "alone_ms" | "sent_ts">,
   T
 >;
 /** Where an event is stored. For a duplicate, `offset` and `state` are the original's. */

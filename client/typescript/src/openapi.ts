@@ -807,6 +807,8 @@ export interface components {
             suspicion?: number;
             /** @description When the lease began, on the leader's clock. Nodes before 0.6.0 omit it. */
             sent_ts?: number;
+            /** @description For how long the event must run alone, if not until it ends. */
+            alone_ms?: number;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */

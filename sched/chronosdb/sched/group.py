@@ -503,7 +503,10 @@ class GroupQueue:
         """
         self.begin(start, stop, member, attempt, now)
         deadline_ms = now.monotonic_ms + self.policy.ack_timeout_ms
-        return self._leases.claim(start, stop, member, attempt, deadline_ms)
+        claimed = self._leases.claim(start, stop, member, attempt, deadline_ms)
+        for run in claimed if self.suspects else ():
+            self.suspects.note_claim(*run, now.wall_ms)
+        return claimed
 
     def begin(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> None:
         """Note that a consumer asks to start events. This is a hook for `FairQueue`'s limits."""
@@ -665,6 +668,8 @@ class GroupQueue:
         """Requeue the events of a crashed consumer's lease, by the rules in `suspects`."""
         lease = piece[2]
         failures: list[Failure] = []
+        if lease.stage is not Stage.BUFFERED:
+            self.suspects.note_crash(*piece[:2], now_ms)
         for start, stop, level in self.suspects.split(*piece[:2]):
             part = start, stop, lease
             if level is not Suspicion.NONE and lease.stage is Stage.BUFFERED:

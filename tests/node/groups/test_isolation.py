@@ -2,18 +2,20 @@
 
 from contextlib import suppress
 
+import pytest
 import trio
 
 from tests.support.fleet import LONG_S, fleet_of, jobs
 
 
-async def crash(node, count):
+async def crash(node, count, after_s=0):
     """End a consumer by an error while it runs the group's first events."""
     async with node.library() as db:
         with suppress(ZeroDivisionError):
             async with db.consume("t", group="g", mode="shared") as events:
                 for _ in range(count):
                     await anext(events)
+                await trio.sleep(after_s)
                 raise ZeroDivisionError
 
 
@@ -34,6 +36,32 @@ async def test_free_slots_work_while_killed_jobs_run_again(node, db):
         assert all(str(n) in fleet.starts for n in range(8))
         await trio.sleep(4 * 41)
         assert len(fleet.starts) == 12
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_a_job_that_outlasts_its_crashes_no_longer_runs_alone(node, db, workers):
+    await db.publish_many("t", jobs([LONG_S], "killed"))
+    for _ in range(2):
+        await crash(node, 1, after_s=10)
+    async with fleet_of(node) as fleet:
+        for _ in range(workers):
+            await fleet.add(concurrency=4)
+        await trio.sleep(1)
+        await db.publish_many("t", jobs([LONG_S] * (4 * workers - 1)))
+        await trio.sleep(22)
+        assert len(fleet.starts) == 4 * workers - 3
+        await trio.sleep(4)
+        assert len(fleet.starts) == 4 * workers
+
+
+async def test_an_event_that_crashes_later_than_before_is_isolated_for_longer(node, db):
+    await isolate(node, db, [1])
+    await db.update_group("t", "g", max_attempts=1)
+    await crash(node, 1, after_s=20)
+    assert not [letter async for letter in db.dlq.list("t")]
+    await crash(node, 1, after_s=20)
+    await trio.sleep(1)
+    assert [letter.message_id async for letter in db.dlq.list("t")] == ["killed0"]
 
 
 async def test_an_isolated_event_runs_although_no_worker_is_ever_empty(node, db):

@@ -31,6 +31,7 @@ class Chunk:
     __slots__ = (
         "aborted",
         "account",
+        "alone_s",
         "attachment",
         "attempts",
         "batch",
@@ -96,6 +97,8 @@ class Chunk:
         self.lease_s = message.lease_ms / 1000
         #: One byte per event, or empty if no event needs a claim.
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
+        #: For how long an ISOLATED event must run alone, or 0 if until it ends.
+        self.alone_s = message.alone_ms / 1000 if isinstance(message, m.DeliverSuspects) else 0
         if attachment.age_s > self.lease_s / 2:
             self._require_claims()  # The process was frozen, or the node's clock has stepped back.
         #: See `Suspends`.

@@ -49,6 +49,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
         inbox.release(chunk, unwanted, "unstarted")
         kept = [i for i in indices if chunk.marks[i] == OPEN]
         granted += [Slice(chunk, *run) for run in runs_of(kept)]
+    inbox.note_claimed(granted, now_s)
     return granted
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -78,6 +79,8 @@ class Inbox:
         #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
+        #: When other events may start beside it.
+        self._alone_until_s = math.inf
         #: The chunks with movable events that have moved, which the application may not know yet.
         self._moved: set[Chunk] = set()
         self.refusals = Refusals()
@@ -327,11 +330,22 @@ class Inbox:
             if part.chunk.movable:
                 self.maybe_idle.set()
 
+    def note_claimed(self, slices: Sequence[Slice], now_s: float) -> None:
+        """Record that events start. If one must run alone, the time for that counts from now."""
+        if self._isolated in slices and self._isolated.chunk.alone_s:
+            self._alone_until_s = now_s + self._isolated.chunk.alone_s
+            self._isolated_changed.fire()
+
     async def end_isolations(self) -> None:
-        """Resume handing out events whenever an isolated event has finished, until cancelled."""
+        """Resume handing out events whenever an event has run alone for long enough."""
         while True:
             while self._isolated is None or self.credits.held:
-                await self._isolated_changed.wait()
+                if anyio.current_time() >= self._alone_until_s:
+                    self._end_isolation()
+                    self.maybe_idle.set()
+                    self._notify()
+                with anyio.CancelScope(deadline=self._alone_until_s):
+                    await self._isolated_changed.wait()
             # The ack must reach the node before another event can crash this process.
             with suppress(ChronosError):
                 await self._isolated.chunk.attachment.connection.send_request(m.Ping).wait(m.Pong)
@@ -407,6 +421,7 @@ class Inbox:
     def _end_isolation(self) -> None:
         if self._isolated is not None:
             self._isolated = None
+            self._alone_until_s = math.inf
             self._isolation.release()
 
     def _give_up(self, chunk: Chunk, indices: set[int]) -> None:

@@ -226,6 +226,7 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     `suspicion` has one byte per event: 0 for an ordinary event, 1 if the client must `Claim` it
     before starting it, and 2 if the client must also run it alone. It may be empty if all are 0.
     An event needs a claim if it may have crashed a consumer, or if its key has a rate.
+    Unless `alone_ms` is 0, others may run beside an event at 2 from that long after its claim.
 
     This message also replaces `Deliver` when `since_ms` is not a time. `reset_ms` then has the time
     of the group's creation or last reset.
@@ -233,11 +234,14 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
 
     suspicion: bytes = b""
     reset_ms: Millis = 0
+    alone_ms: Millis = 0
 
     @classmethod
-    def of(cls, message: Deliver, suspicion: bytes, reset_ms: int = 0) -> DeliverSuspects:
+    def of(
+        cls, message: Deliver, suspicion: bytes, reset_ms: int = 0, alone_ms: int = 0
+    ) -> DeliverSuspects:
         """Return a copy of a delivery with the additional fields."""
-        return cls(**asdict(message), suspicion=suspicion, reset_ms=reset_ms)
+        return cls(**asdict(message), suspicion=suspicion, reset_ms=reset_ms, alone_ms=alone_ms)
 
 
 class Claimed(Answer, frozen=True, array_like=True, tag=123):

@@ -55,7 +55,7 @@ export class Calls {
   }
 
   start(lease: Lease): void {
-    if (lease.suspicion === ALONE) this.#alone = lease;
+    if (lease.suspicion === ALONE) this.#isolate(lease);
     const timer = setTimeout(() => this.#timeOut(lease, call), this.#host.timeoutMs);
     const call = { controller: new AbortController(), timer, isSettled: false };
     this.#calls.set(lease, call);
@@ -77,6 +77,16 @@ export class Calls {
       const reason = new ChronosError("closed", "the worker's grace period ended during the call");
       this.#end(lease, call, { release: { started: true } }, reason);
     }
+  }
+
+  #isolate(lease: Lease): void {
+    this.#alone = lease;
+    if (lease.aloneMs === undefined || lease.aloneMs >= this.#host.timeoutMs) return;
+    setTimeout(() => {
+      if (this.#alone !== lease) return;
+      this.#alone = undefined;
+      this.#host.onProgress();
+    }, lease.aloneMs).unref();
   }
 
   async #run(lease: Lease, call: Call): Promise<void> {

@@ -12,6 +12,8 @@ export interface Lease {
    * 2, it may have killed a worker, and must also run alone.
    */
   readonly suspicion: number;
+  /** For how long it must run alone, if not until it ends. */
+  readonly aloneMs: number | undefined;
   /** The times here are those of `performance.now()`. */
   readonly receivedAt: number;
   /** `uncountedMs()` when the event's pull began. */
@@ -62,7 +64,7 @@ export class Leases {
    * is on the way, and settles this delivery too.
    */
   hold(
-    { receipt, suspicion = 0, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
+    { receipt, suspicion = 0, alone_ms: aloneMs, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
     asked: { at: number; uncountedMs: number },
   ): Lease | undefined {
     if (this.#finished.has(receipt)) return undefined;
@@ -80,6 +82,7 @@ export class Leases {
     const lease = {
       event,
       suspicion,
+      aloneMs,
       receivedAt,
       uncountedMs: asked.uncountedMs,
       receipt,

@@ -208,6 +208,7 @@ _STORIES: Final = {
     "cooperative": "Whether it claims suspects, and starts or releases other events within 200 ms.",
     "sent_ts": "When the lease began, on the leader's clock. Nodes before 0.6.0 omit it.",
     "suspicion": "1: claim the event before starting it. 2: also run it alone.",
+    "alone_ms": "For how long the event must run alone, if not until it ends.",
     "serial": "The number of this worker's pull, which grows with each request.",
     "received": "The `serial` of the last pull whose response has arrived, or 0.",
     "PullOptions.acks": "Receipts to ack first.",

@@ -40,6 +40,7 @@ from chronosdb.sched import (
     RetryRows,
     RunSet,
     Stage,
+    Suspicion,
 )
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
@@ -239,7 +240,9 @@ class Group:
         """
         levels = self._mark(member, frame) if self.limiter or self.queue.suspects else b""
         if levels or (member.cooperative and self.reset_ms):
-            frame = DeliverSuspects.of(frame, levels, self.reset_ms)
+            positions = frame.positions.cast("q") if Suspicion.ISOLATED in levels else ()
+            alone_ms = isolation.alone_ms(self.queue, positions)
+            frame = DeliverSuspects.of(frame, levels, self.reset_ms, alone_ms)
         member.deliver(frame, count)
         if self.pool.sole is None:
             self.pool.end_turn(member)
@@ -464,7 +467,10 @@ class Group:
         if not self._is_current(since_ms):
             return []
         now = self.host.clock.instant()
-        return [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now)]
+        claimed = [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now)]
+        for run in claimed if self.queue.suspects else ():
+            isolation.begin(self.host, self.queue, member, run, attempt)
+        return claimed
 
     def ack(
         self,

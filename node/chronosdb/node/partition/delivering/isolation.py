@@ -1,18 +1,21 @@
 """Chooses the workers for events that must run alone, so that those do not idle a group (I19).
 
-An isolated event takes a whole worker: first until its other calls have ended, and then for its own
-length. After two killed deploys, every long job is such an event. So they get at most half of a
-group's members, and empty ones first. The others wait in the queue, where later events pass them.
+An isolated event takes a whole worker: first until its other calls have ended, and then until it
+has run for longer than before its crashes. After two killed deploys, every long job is such an
+event. So they get at most half of a group's members, and empty ones first. The others wait in the
+queue, where later events pass them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
+from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.sched import Grant, GroupQueue, Stage, Suspicion
+from chronosdb.sched import Grant, GroupQueue, Run, Stage, Suspicion
 
 #: When an isolated event is offered again: if it has no worker, and if a better one is waiting.
 _RETRY_MS: Final = 500
@@ -57,6 +60,27 @@ def place(
     member.isolated += ((queue, start),)
     pool.isolating[member.id] = member
     return [Grant(start, start + 1, attempt)]
+
+
+def alone_ms(queue: GroupQueue, positions: Sequence[int]) -> int:
+    """Return for how long a frame's isolated events must run alone, or 0 if until they end."""
+    times = [queue.suspects.alone_ms(position) for position in positions]
+    return 0 if None in times else max(filter(None, times), default=0)
+
+
+def begin(host: Host, queue: GroupQueue, member: Member, claimed: Run, attempt: int) -> None:
+    """Schedule the end of the isolation of events that a member has just claimed."""
+    for position in range(*claimed):
+        if delay_ms := queue.suspects.alone_ms(position):
+            host.agenda.after(delay_ms, partial(_end, queue, member, position, attempt))
+
+
+def _end(queue: GroupQueue, member: Member, position: int, attempt: int) -> None:
+    """Let a member run other events beside an isolated one, if that is still running there."""
+    if any(lease[:2] == (member.id, attempt) for *_, lease in queue.leases(position, position + 1)):
+        queue.suspects.end_isolation(position)
+        member.isolated = tuple(one for one in member.isolated if one != (queue, position))
+        member.wake()
 
 
 def is_making_room(pool: Pool, member: Member) -> bool:

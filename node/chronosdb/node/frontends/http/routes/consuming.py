@@ -99,6 +99,7 @@ class Delivery(Event):
     lease_ms: int
     suspicion: int | UnsetType = UNSET
     sent_ts: int | UnsetType = UNSET
+    alone_ms: int | UnsetType = UNSET
 
 
 class Deliveries(Output):
@@ -167,6 +168,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
         batch = EventBatch(frame.batch)
         attempts = frame.attempts.cast("H")
         levels = frame.suspicion if isinstance(frame, DeliverSuspects) else None
+        alone_ms = frame.alone_ms if isinstance(frame, DeliverSuspects) else 0
         for i, position in enumerate(frame.positions.cast("q")):
             lease = Lease(position, attempts[i], frame.since_ms)
             events.append(
@@ -180,6 +182,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
                     lease_ms=frame.lease_ms,
                     suspicion=levels[i] if levels and levels[i] else UNSET,
                     sent_ts=frame.sent_ms,
+                    alone_ms=alone_ms if alone_ms and levels and levels[i] > 1 else UNSET,
                 )
             )
     return Deliveries(events, missed or UNSET)
