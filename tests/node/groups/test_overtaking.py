@@ -152,3 +152,13 @@ async def test_an_older_client_is_a_worker_only_if_it_acks_like_one(client, back
     runs = memoryview((0).to_bytes(8, "little") + (8).to_bytes(8, "little"))
     await client.call(m.Ack(0, 1, 0, runs, 0, background).numbered)
     assert len(ids(await client.drain(20))) == count
+
+
+async def test_a_forced_reset_takes_back_the_buffers(node, db):
+    async with fleet_of(node) as fleet:
+        await fleet.add()
+        await db.publish_many("t", jobs([5] * 10))
+        await trio.sleep(1)
+        await db.reset_group("t", "g", to="latest", force=True)
+        await trio.sleep(20)
+        assert list(fleet.starts) == ["0"]

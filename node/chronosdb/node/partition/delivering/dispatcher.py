@@ -293,10 +293,12 @@ class Dispatcher:
     def renew_group(self, name: str) -> None:
         """Restart delivery to a consumer group whose cursor was reset.
 
-        The group keeps its members. Its in-flight deliveries and scheduled retries are dropped.
+        The group keeps its members. Its in-flight deliveries and scheduled retries are dropped, so
+        the members must not start what they have buffered.
         """
         old = self._groups.pop(name, None)
         if old is not None:
+            old.empty_buffers()
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
             self.apply_controls(name, old.settings, old.gate, old.key_limits)
