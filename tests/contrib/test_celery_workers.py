@@ -71,6 +71,14 @@ def test_a_countdown_waits_in_the_database_under_the_tasks_id(shop, db):
     assert shop.app.control.inspect(limit=1, timeout=20).scheduled() == {"one@test": []}
 
 
+def test_a_task_that_is_rescheduled_runs_at_its_new_time(shop, db):
+    task = shop.send("record", "sooner", countdown=86400)
+    due_s = time.time() + 0.2
+    db.reschedule("celery", task.id, at=dt.datetime.fromtimestamp(due_s, dt.UTC))
+    assert result_of(task) == "sooner"
+    assert shop.times("sooner")[0] >= due_s
+
+
 @pytest.mark.parametrize("countdown", [0, 0.1])
 def test_a_task_retries_under_its_id(shop, name, countdown):
     assert result_of(shop.send("flaky", name, countdown)) == 2

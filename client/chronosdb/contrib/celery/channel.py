@@ -503,6 +503,7 @@ class Channel(StdChannel):
             self._leases.reject(lease, str(error))
             return None
         envelope.revoked |= self.broker.revocations.is_noted(lease.event, envelope)
+        envelope.advance_to(lease.event.schedule_ts)  # The event may have been rescheduled.
         self._unacked[tag := str(next(self._tags))] = lease
         if no_ack:
             self.basic_ack(tag)

@@ -118,6 +118,11 @@ class Envelope:
             return None
         return _due_ms(text)
 
+    def advance_to(self, due_ms: int) -> None:
+        """Make the ETA no later than `due_ms`, because a worker holds a task until its ETA."""
+        if (self.due_ms or 0) > due_ms:
+            self.headers["eta"] = (_EPOCH + max(0, due_ms) * _MILLISECOND).isoformat()
+
 
 @lru_cache(maxsize=16)  # One send asks several times.
 def _due_ms(text: str) -> int | None:
