@@ -34,19 +34,9 @@ KNOWN = (
         ANY,
         ("Kafka across a split",),
     ),
-    # Buffers
-    Known(
-        "Jobs that were killed twice run alone for their whole length", _WAITS, ("after two kills",)
-    ),
-    Known("A worker starts its buffer after a forced reset", ANY, ("across a reset",)),
     # Clients
     Known(
         "A thawed producer waits on a forgotten connection", ("publishes_are_served",), ("thawed",)
-    ),
-    Known(
-        "A Celery task that is moved earlier waits in a worker until its former time",
-        ("every_job_is_done", "groups_drain"),
-        ("celery", "rescheduled"),
     ),
     Known(
         "A revocation of many tasks comes late",
