@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from chronosdb.node.configuration.config import Config, ConfigError, load_config
-from chronosdb.node.datadir.bootstrap import read_secret
+from chronosdb.node.datadir.bootstrap import read_previous_secret, read_secret
 from chronosdb.wal import OsDisk
 
 CLEAN = 'ack_timeout = "45s"\ndata_dir = "/srv/données"\n'
@@ -78,6 +78,13 @@ def test_a_byte_order_mark_in_the_secret_is_reported(tmp_path: Path, caplog) -> 
     config = Config(cluster_secret_file=str(path))
     assert read_secret(SimpleNamespace(disk=OsDisk()), config) == path.read_bytes()
     assert "byte order mark" in caplog.text
+
+
+def test_the_warning_of_a_byte_order_mark_names_its_setting(tmp_path: Path, caplog) -> None:
+    (path := tmp_path / "secret").write_text("s" * 32, "utf-8-sig")
+    config = Config(previous_cluster_secret_file=str(path))
+    read_previous_secret(SimpleNamespace(disk=OsDisk()), config)
+    assert f"previous_cluster_secret_file {path} starts with a byte order mark" in caplog.text
 
 
 @pytest.mark.slow

@@ -37,14 +37,15 @@ def check_secret(host: str, secret: bytes) -> None:
         raise ConfigError([f"listening for peers on {host} needs a cluster secret: {_WHY}"])
 
 
-def warn_of_byte_order_mark(path: str, secret: bytes) -> None:
+def warn_of_byte_order_mark(setting: str, path: str, secret: bytes) -> None:
     """Log a warning if an editor put an invisible mark at the start of the secret.
 
     The mark is not dropped: that would split a cluster whose files all have it during an upgrade.
     """
     if secret.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         logger.warning(
-            "cluster_secret_file %s starts with a byte order mark, which counts as part of the"
+            "%s %s starts with a byte order mark, which counts as part of the"
             " secret; if other nodes refuse this one, save the file as UTF-8 without the mark",
+            setting,
             path,
         )

@@ -139,7 +139,7 @@ def _read_secret_file(env: Environment, setting: str, path: str) -> bytes:
         raise unreadable(setting, path, error) from None
     if not secret:
         raise ConfigError([f"{setting} {path} is empty"])
-    warn_of_byte_order_mark(path, secret)
+    warn_of_byte_order_mark(setting, path, secret)
     return secret
 
 
