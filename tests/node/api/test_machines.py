@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import Conflict, NotFound
+from chronosdb.client import Conflict, InvalidArgument, NotFound
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import ChangeVoters
 from tests.support.in_cluster import unstarted_cluster
@@ -84,3 +84,10 @@ async def test_a_machine_changes_its_rack_as_a_whole(autojump_clock):
         await db.cluster.add("a", "a1:9001", rack="r")
         racks = {node.name: node.rack for node in (await db.cluster.status()).nodes}
         assert racks == {"a1": "r", "a2": "r", "b": "", "c": ""}
+
+
+async def test_a_node_with_an_invalid_machine_is_not_admitted(clock):
+    async with machines(clock) as (_, db):
+        with pytest.raises(InvalidArgument, match="machine"):
+            await db.cluster.add("d", "d:9001", machine="not valid")
+        assert "d" not in [node.name for node in (await db.cluster.status()).nodes]

@@ -32,6 +32,7 @@ from chronosdb.raft import (
     SetNodeState,
     TopicInfo,
 )
+from chronosdb.raft.machine.names import name_problem
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 
@@ -74,6 +75,8 @@ class Operations:
                 # Reusing the address would cut off the node that has it.
                 raise Conflict(f"peer address {address} is already used by node {other.node}")
         if machine:
+            if problem := name_problem("machine", machine):  # Before the node is admitted.
+                raise InvalidArgument(problem)
             require_level(self._metadata.view, FeatureLevel.V5, "a machine of several nodes")
         known_rack = nodes[node].rack if node in nodes else ""
         await self._metadata.submit(AdmitNode(node, str(address), rack or known_rack))
