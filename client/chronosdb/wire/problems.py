@@ -62,6 +62,6 @@ class ProblemKind(Enum):
         """The name of this kind of problem, as used in messages, metric labels and the CLI."""
         return self.name.lower()
 
-    def problem(self, message: str, *, node: str = "", topic: str = "") -> Problem:
+    def problem(self, message: str, *, node: str = "", topic: str = "", group: str = "") -> Problem:
         """Build a problem of this kind; `message` states the fault and its remedy."""
-        return Problem(self.code, self.severity, node, topic, message)
+        return Problem(self.code, self.severity, node, topic, message, group)

@@ -74,7 +74,7 @@ class Problem(Struct, frozen=True, array_like=True):
     """A condition that needs an operator; `chronosdb.wire.problems` lists the kinds.
 
     `severity` is "critical", "warning" or, in `ClusterState.notices`, "notice". `node` and `topic`
-    are empty where they do not apply.
+    are empty where they do not apply. So is `group`, which is the group that `message` names.
     """
 
     kind: str
@@ -82,6 +82,7 @@ class Problem(Struct, frozen=True, array_like=True):
     node: str
     topic: str
     message: str
+    group: str = ""
 
 
 class ClusterState(Struct, frozen=True, array_like=True):

@@ -25,6 +25,7 @@ async def look_ahead_problems(broker: Broker) -> list[Problem]:
             f" {abbreviated(partitions)}, so later events wait whatever their key; add consumers,"
             f" or look for failing keys with `chronos group show {topic} {group}`",
             topic=topic,
+            group=group,
         )
         for (topic, group), partitions in found.items()
     ]

@@ -17,7 +17,7 @@ async def silent_member_notices(consumers: Consumers) -> list[Problem]:
     """Return a notice for each one. Its handler may just be holding the GIL, so it is no problem."""
     await trio.lowlevel.checkpoint()
     return [
-        Problem("member_silent", NOTICE, "", member.topic, _describe(member, held))
+        Problem("member_silent", NOTICE, "", member.topic, _describe(member, held), member.group)
         for member in consumers.silent
         if (held := consumers.count_leases(member))
     ]

@@ -136,6 +136,7 @@ def waiting_metric(watch: DiskWatch) -> Metric:
 
 
 def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:
+    named = ""
     if group is None:
         cause = "the dedup window pins"
         remedy = f"shorten it with `chronos topic update {topic} --set dedup_window_ms=DURATION`"
@@ -143,7 +144,8 @@ def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:
         cause = "unhandled dead letters pin"
         remedy = f"run `chronos dlq redrive {topic.removesuffix(SUFFIX)}`, or purge them"
     else:
+        named = group
         cause = f"group {group} pins"
         remedy = f"start or resume its consumers, or run `chronos group delete {topic} {group}`"
     message = f"{cause} {format_bytes(nbytes)} of topic {topic} past its retention; {remedy}"
-    return ProblemKind.LOG_PINNED.problem(message, topic=topic)
+    return ProblemKind.LOG_PINNED.problem(message, topic=topic, group=named)

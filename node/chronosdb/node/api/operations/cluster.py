@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -82,12 +83,8 @@ class ClusterOperations(BaseSession):
         if topic is not None:
             await self._open(topic)
         cluster, partitions = await self._backend.admin.overview.describe(topic)
-        problems = [
-            p for p in cluster.problems or () if not p.topic or self._may_describe_topic(p.topic)
-        ]
-        notices = [
-            n for n in cluster.notices or () if not n.topic or self._may_describe_topic(n.topic)
-        ]
+        problems = self._visible_findings(cluster.problems or ())
+        notices = self._visible_findings(cluster.notices or ())
         if not self._may_describe_topic("*"):  # A node's problem may name any topic in its text.
             hidden = "the details need the grant describe:*"
             problems = [p if p.topic else replace(p, message=hidden) for p in problems]
@@ -95,6 +92,17 @@ class ClusterOperations(BaseSession):
             notices = [replace(n, message=hidden) if n.kind == names_topics else n for n in notices]
         cluster = replace(cluster, problems=problems, notices=notices)
         return m.ClusterReply(NO_REQUEST, cluster, partitions)
+
+    def _visible_findings(self, findings: Iterable[m.Problem]) -> list[m.Problem]:
+        """Leave out those of hidden topics, and the details of those that name a hidden group."""
+        hidden = "the details need a grant for another group of this topic"
+        return [
+            replace(one, message=hidden, group="")
+            if one.group and not self._may(Action.DESCRIBE, Kind.GROUP, one.topic, one.group)
+            else one
+            for one in findings
+            if not one.topic or self._may_describe_topic(one.topic)
+        ]
 
     @operation(Action.OPERATE, on_cluster, m.AddNode)
     async def add_node(

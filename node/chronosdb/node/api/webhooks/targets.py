@@ -163,7 +163,8 @@ class Targets:
                 text += f"; fix or update it, then run `chronos webhook resume {topic} {group}`"
             elif status.state != "blocked":
                 continue
-            found.append(kind.problem(f"webhook {group} of topic {topic} {text}", topic=topic))
+            message = f"webhook {group} of topic {topic} {text}"
+            found.append(kind.problem(message, topic=topic, group=group))
         return found
 
     def _unchanged(self) -> dict[Key, Target]:
