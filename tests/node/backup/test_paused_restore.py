@@ -72,6 +72,19 @@ async def test_retention_starts_again_with_the_last_group_that_is_resumed(clock)
         assert await stored(node, db) == []
 
 
+async def test_retention_starts_again_with_the_last_group_that_is_deleted(clock):
+    async with old_backup(clock, "a", "b") as (node, db):
+        await db.resume_group("t", "a")
+        await db.delete_group("t", "b")
+        assert await stored(node, db) == []
+
+
+async def test_the_pause_ends_with_the_topic_of_its_last_group(clock):
+    async with old_backup(clock, "a") as (_, db):
+        await db.delete_topic("t")
+        assert "restore_paused" not in await notices(db)
+
+
 async def test_resuming_a_group_that_the_restore_did_not_pause_leaves_retention_off(clock):
     async with old_backup(clock) as (node, db):
         await db.resume_group("t", "held")

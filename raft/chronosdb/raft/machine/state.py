@@ -207,7 +207,9 @@ class ClusterState:
     def _delete_topic(self, c: DeleteTopic) -> Result:
         result = self._topics.delete(c)
         if result.ok:
+            was_held = self._holds_restored_groups()
             self._groups.delete_of_topic(c.name)
+            self._review_restore_pause(was_held=was_held)
             self._schedules.delete_of_topic(c.name)
             self._webhooks.delete_of(c.name)
         return result
@@ -221,19 +223,24 @@ class ClusterState:
     def _change_groups(self, c: GroupCommand) -> Result:
         if isinstance(c, DeleteGroup):
             self._webhooks.delete_of(c.topic, c.group)
-        before = self._groups.view.get((c.topic, c.group))
+        was_held = self._holds_restored_groups()
         result = self._groups.apply(c, self._topics.get(c.topic), self._index, self.clock_ms)
-        # A paused restore also ends once its groups have been resumed one by one.
-        if (
-            RESTORE_PAUSED_SETTING in self._settings
-            and isinstance(c, PauseGroup)
-            and not c.paused
-            and before is not None
-            and before.is_paused_by_restore
-            and not self._restored_groups()
-        ):
-            self._end_restore_pause()
+        is_resumed = isinstance(c, PauseGroup) and not c.paused
+        if is_resumed or isinstance(c, DeleteGroup):
+            self._review_restore_pause(was_held=was_held, is_resumed=is_resumed)
         return result
+
+    def _holds_restored_groups(self) -> bool:
+        return RESTORE_PAUSED_SETTING in self._settings and bool(self._restored_groups())
+
+    def _review_restore_pause(self, *, was_held: bool, is_resumed: bool = False) -> None:
+        """End a paused restore if a command has just resumed or deleted the last of its groups.
+
+        Replicas of 0.6.0 end it only for a resume, so the rest waits for their upgrade.
+        """
+        counts = is_resumed or self._level >= FeatureLevel.V6
+        if was_held and counts and not self._restored_groups():
+            self._end_restore_pause()
 
     def _resume_restore(self, _: ResumeRestore) -> Result:
         self._end_restore_pause()
