@@ -190,6 +190,16 @@ async def test_late_calls_without_a_delay_are_no_burst(node, db, options):
     assert len(await drained(db)) == 3
 
 
+async def test_a_late_keep_does_not_rely_on_a_fired_event_that_no_group_tracks(node, db):
+    await db.publish("t", b"first", message_id="a", after=5)
+    called_ms = node.now_ms
+    await trio.sleep(10)
+    async with db.transaction() as tx:
+        event = Event(payload=b"second", message_id="a", schedule_ts=called_ms + 60_000)
+        tx.publish_many("t", [event], called_ts=called_ms, if_pending="keep")
+    assert (await db.get("t", "a")).payload == b"second"
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [({"until": "started"}, "set one of them"), ({"replace": True, "until": "acked"}, "until")],

@@ -67,18 +67,22 @@ class Superseder:
     async def _look(self, leader: Partition, calls: Sequence[_Call]) -> FiredEvents:
         """Find the events that the keeps among some calls may rely on."""
         late_ms = leader.now_ms - LATE_CALL_MS
-        ids = sorted(
-            {one.message_id for one in calls if one.keeps and one.terms.called_ms <= late_ms}
-        )
-        if not ids:
+        keeps = [one for one in calls if one.keeps and one.terms.called_ms <= late_ms]
+        if not keeps:
             return FiredEvents()
+        ids = sorted({one.message_id for one in keeps})
+        # Without a group, nobody knows whether a fired event has been read.
+        is_unknown = not leader.groups
+        read = {one.message_id for one in keeps if is_unknown and not one.terms.until_started}
         stored_from = leader.end_offset
         unstarted: set[int] = set()
         by_position: dict[int, int] = {}
-        for newest in await leader.offsets_of(ids):
+        for message_id, newest in zip(ids, await leader.offsets_of(ids), strict=True):
             state = None if newest is None else event_state(leader.timers, newest)
             if newest is not None and state is EventState.PENDING:
                 unstarted.add(newest)
+                continue
+            if message_id in read:
                 continue
             offset = newest
             if newest is not None and state is EventState.CANCELLED:
