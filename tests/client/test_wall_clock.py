@@ -59,6 +59,13 @@ def test_a_correction_ends_when_the_clients_clock_is_set():
     assert machine.clock.wants_reading
 
 
+def test_a_clock_that_stands_still_follows_the_nodes():
+    machine = Machine()
+    machine.compare(-500_000)
+    machine.steady_ms += 3000
+    assert machine.clock.now_ms() == 503_000
+
+
 def test_a_correction_is_measured_again_and_reported_once(caplog):
     machine = Machine()
     machine.compare(5000)
@@ -71,7 +78,8 @@ def test_a_correction_is_measured_again_and_reported_once(caplog):
 
 
 @pytest.mark.slow
-def test_a_delay_counts_from_the_nodes_time(monkeypatch, caplog):
+@pytest.mark.parametrize("own_clock", [False, True])
+def test_a_delay_counts_from_the_nodes_time(monkeypatch, caplog, own_clock):
     behind = SimpleNamespace(
         time_ns=lambda: time.time_ns() - 3600 * 10**9, monotonic_ns=time.monotonic_ns
     )
@@ -79,10 +87,10 @@ def test_a_delay_counts_from_the_nodes_time(monkeypatch, caplog):
     # With this limit, even a slow handshake is a certain reading.
     with (
         LocalNode(max_clock_skew_ms=60_000) as node,
-        sync.connect(node.address, timeout=60) as db,
+        sync.connect(node.address, timeout=60, own_clock=own_clock) as db,
     ):
         db.create_topic("t")
         before_ms = node.now_ms
         db.publish("t", b"", message_id="a", after="10m")
-        assert db.get("t", "a").schedule_ts >= before_ms + 599_000
-    assert caplog.text.count("behind the ChronosDB node's") == 1
+        assert (db.get("t", "a").schedule_ts >= before_ms + 599_000) != own_clock
+    assert caplog.text.count("behind the ChronosDB node's") == (not own_clock)

@@ -39,6 +39,7 @@ async def connect(
     tls: Tls = False,
     timeout: Duration = 10.0,  # noqa: ASYNC109 - applies to each later request
     client_name: str | None = None,
+    own_clock: bool = False,
     stream_factory: StreamFactory = open_tcp,
     seams: Seams | None = None,
 ) -> AsyncIterator[Client]:
@@ -55,6 +56,8 @@ async def connect(
             `ssl.SSLContext`, which may hold a client certificate. Host names are verified.
         timeout: The deadline of each request in seconds, including retries.
         client_name: A name that identifies this client in the node's log.
+        own_clock: Count relative times such as `after` from this machine's clock, even if it is far
+            from the node's. This is for tests that move the clock.
         stream_factory: A replacement for the TCP transport, for tests.
         seams: A replacement for the clock and random source, for tests.
 
@@ -76,7 +79,8 @@ async def connect(
     )
     resolve = resolve_host if stream_factory is open_tcp else None
     # Never correct a clock that the program has supplied itself.
-    clock = WallClock(seams.now_ms) if seams.now_ms is Seams().now_ms else None
+    corrects = seams.now_ms is Seams().now_ms and not own_clock
+    clock = WallClock(seams.now_ms) if corrects else None
     if clock is not None:
         seams = replace(seams, now_ms=clock.now_ms)
     dialer = Dialer(

@@ -44,9 +44,15 @@ class WallClock:
     def now_ms(self) -> int:
         """Return the time in epoch ms."""
         reading = self._reading
-        if reading is None or not reading.correction_ms or self._has_stepped(reading):
+        if reading is None or not reading.correction_ms:
             return self.own_ms()
-        return self.own_ms() + reading.correction_ms
+        step_ms = self._step_ms(reading)
+        if step_ms > reading.skew_ms:  # The clock was set right, or the machine was suspended.
+            return self.own_ms()
+        # A clock that was set back or stands still does not change what time it is on the node.
+        return (
+            self.own_ms() + reading.correction_ms - (step_ms if -step_ms > reading.skew_ms else 0)
+        )
 
     @property
     def wants_reading(self) -> bool:
@@ -55,7 +61,8 @@ class WallClock:
         if reading is None:
             return False
         is_old = self._steady_ms() - reading.steady_ms >= _REFRESH_MS
-        return self._has_stepped(reading) or (is_old and reading.correction_ms != 0)
+        has_stepped = abs(self._step_ms(reading)) > reading.skew_ms
+        return has_stepped or (is_old and reading.correction_ms != 0)
 
     def compare(self, node_ms: int, asked_ms: int, skew_ms: int) -> None:
         """Compare our clock with the node's time `node_ms`, which has just arrived.
@@ -82,7 +89,7 @@ class WallClock:
                 "behind" if correction_ms > 0 else "ahead of",
             )
 
-    def _has_stepped(self, reading: _Reading) -> bool:
-        """Tell whether the client's clock was set since a reading, which then no longer applies."""
+    def _step_ms(self, reading: _Reading) -> int:
+        """Return how far the client's clock was set ahead since a reading."""
         passed_ms = self._steady_ms() - reading.steady_ms
-        return abs(self.own_ms() - reading.own_ms - passed_ms) > reading.skew_ms
+        return self.own_ms() - reading.own_ms - passed_ms

@@ -50,6 +50,7 @@ def connect(
     tls: Tls = False,
     timeout: Duration = 10.0,
     client_name: str | None = None,
+    own_clock: bool = False,
     lazy: bool = False,
 ) -> SyncClient:
     """Connect to a node or cluster, and return a blocking client.
@@ -64,7 +65,13 @@ def connect(
     """
     return _OwningClient(
         partial(
-            connect_async, addresses, token=token, tls=tls, timeout=timeout, client_name=client_name
+            connect_async,
+            addresses,
+            token=token,
+            tls=tls,
+            timeout=timeout,
+            client_name=client_name,
+            own_clock=own_clock,
         ),
         lazy=lazy,
     )
