@@ -252,6 +252,16 @@ async def test_a_program_that_blocks_the_event_loop_keeps_its_connection(node, d
 
 
 @on_fake_node
+async def test_a_thawed_program_soon_replaces_a_forgotten_connection(node, db) -> None:
+    node.script(m.Ping, stays_silent, stays_silent)
+    block(2 * QUIET_S)
+    began_s = anyio.current_time()
+    await db.ping()
+    assert anyio.current_time() - began_s < 3
+    assert len(node.got(m.Hello)) == 2
+
+
+@on_fake_node
 async def test_a_ping_of_the_node_is_answered(node) -> None:
     node.peers[0].send(m.Ping(9))
     await anyio.wait_all_tasks_blocked()

@@ -35,6 +35,8 @@ export interface Reply {
 const SHARED_CONNECTIONS = 32;
 /** Below a node's default `http_idle_timeout`. */
 const IDLE_MS = 60_000;
+/** After this long without traffic, as in a frozen process, a NAT may have forgotten a connection. */
+const STALE_MS = 10_000;
 /** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** A timer that is this late shows that the event loop was blocked. */
@@ -52,6 +54,8 @@ export class Link {
   readonly #protocol: typeof http | typeof https;
   readonly #shared: http.Agent;
   readonly #dedicated: http.Agent;
+  /** On the wall clock, which also counts a suspend. */
+  #usedAt = Date.now();
 
   constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
     this.#url = parseUrl(address);
@@ -78,6 +82,7 @@ export class Link {
     { method, target, body, dedicated, signal }: Exchange,
     timeoutMs: number,
   ): Promise<Reply> {
+    this.#dropStale();
     return new Promise((resolve, reject) => {
       const agent = dedicated ? this.#dedicated : this.#shared;
       const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
@@ -114,6 +119,7 @@ export class Link {
         });
         response.on("end", () => {
           end();
+          this.#usedAt = Date.now();
           const level = Number(response.headers["chronos-feature-level"] ?? 0);
           const text = Buffer.concat(chunks).toString();
           const { server = NODE_SERVER, via } = response.headers;
@@ -125,6 +131,13 @@ export class Link {
       if (signal?.aborted) abort();
       else request.end(body);
     });
+  }
+
+  #dropStale(): void {
+    if (Date.now() - this.#usedAt < STALE_MS) return;
+    for (const agent of [this.#shared, this.#dedicated]) {
+      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    }
   }
 
   close(): void {

@@ -81,3 +81,14 @@ describe("connect", { concurrency: true }, () => {
     await fails(db.publish("t", { json: 1 }), "closed");
   });
 });
+
+it("publishes at once after a freeze in which its connection was forgotten", async (t) => {
+  const cable = await Cable.lay();
+  const db = await client(t, cable.url);
+  await db.createTopic("thawed");
+  cable.forget();
+  const now = Date.now.bind(Date);
+  t.mock.method(Date, "now", () => now() + 15_000);
+  await db.publish("thawed", { id: "a", json: 1 });
+  assert.equal(cable.requests("events"), 1);
+});

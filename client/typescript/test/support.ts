@@ -80,6 +80,7 @@ export class Cable {
   swallows: string | undefined;
   #sent = "";
   readonly #sockets = new Set<net.Socket>();
+  #forgotten = new Set<net.Socket>();
   readonly #server = net.createServer((near) => {
     const far = net.connect(Number(new URL(given("URL")).port), "127.0.0.1");
     for (const socket of [near, far]) {
@@ -89,6 +90,7 @@ export class Cable {
     }
     near.on("data", (data) => {
       this.#sent += data.toString();
+      if (this.#forgotten.has(near)) return;
       if (this.swallows && data.includes(`/${this.swallows} HTTP/1.1`)) return;
       if (this.state === "cut") near.destroy();
       else if (this.state !== "silent") far.write(data);
@@ -117,6 +119,11 @@ export class Cable {
   /** The first receipt that a request has named. */
   get receipt(): string | undefined {
     return /"receipts":\["(.*?)"/.exec(this.#sent)?.[1];
+  }
+
+  /** Swallow all that the open connections send, as a NAT does that has forgotten them. */
+  forget(): void {
+    this.#forgotten = new Set(this.#sockets);
   }
 
   cut(): void {

@@ -49,6 +49,9 @@ CLUSTER_DEAD_S: Final = 7.0
 #: The ping timeout is split into several sleeps. If the application blocks the event loop during
 #: one, the reader catches up during the next, and the node is not mistaken for dead.
 WAITS: Final = 4
+#: A ping that is this late shows that the process was frozen. A NAT may have forgotten the
+#: connection meanwhile, so one without subscriptions is replaced unless the node answers as quickly.
+THAWED_S: Final = 2.0
 #: How long closing may wait for the last frames to be written.
 FLUSH_S: Final = 0.5
 #: After a loan that was unused or contended, the connection is not lent again for this long.
@@ -408,14 +411,18 @@ class Connection:
                 continue
             self._probed_ms = self._clock.own_ms() if self._clock else 0
             self._probe = self.send_request(m.Ping)
+            has_thawed = requested_s > self._received_s + self._quiet_s + THAWED_S
+            is_cheap = not (self._sinks or self._replays)
+            patience_s = THAWED_S if has_thawed and is_cheap else self._dead_s - self._quiet_s
             for _ in range(WAITS):
-                await anyio.sleep((self._dead_s - self._quiet_s) / WAITS)
+                await anyio.sleep(patience_s / WAITS)
                 if self._received_s >= requested_s:
                     break
             else:
                 discard_unsent_on_close(self._stream)
+                silent_s = self._quiet_s + patience_s
                 raise ConnectionLost(
-                    f"the connection timed out: no data from the node for {self._dead_s:.0f} s"
+                    f"the connection timed out: no data from the node for {silent_s:.0f} s"
                 )
 
     def _dispatch_received(self) -> None:
