@@ -2,6 +2,8 @@
 
 import socket
 import sqlite3
+import subprocess
+import sys
 import time
 from contextlib import closing
 from uuid import uuid4
@@ -126,3 +128,29 @@ def test_an_rpc_result_arrives_although_no_node_was_up_for_the_send(sql, tmp_pat
             relay_all(address, tmp_path)
             until(site.labels)
             assert result_of(result) == "late"
+
+
+def test_a_relay_without_celery_routes_a_task(sql, frozen, server, name, tmp_path):
+    with Connection(f"chronos://{server}/{name}") as worker:
+        for queue, pattern in {"audit": "*.sent", "other": "*"}.items():
+            Queue(queue, MAIL.exchange, pattern)(worker).declare()
+    app = Celery(broker=f"chronos://{frozen}/{name}", set_as_current=False)
+    with app, sql, through_outbox(sql):
+        app.conf.task_queues = [MAIL]
+        app.send_task("remind", queue="mail", routing_key="mail.sent", countdown=3600)
+    program = """if True:
+        import sys
+        sys.modules.update(celery=None, kombu=None)
+        from chronosdb.client.sync import connect
+        from chronosdb.contrib.outbox.dsn import open_table
+        from chronosdb.contrib.outbox.relay import Relay
+        with connect(sys.argv[1]) as db, open_table(sys.argv[2]) as table:
+            relay = Relay(db, None)
+            while relay.step(table):
+                pass
+    """
+    dsn = f"sqlite:///{tmp_path}/shop.db"
+    subprocess.run([sys.executable, "-c", program, server, dsn], check=True)
+    with connect(server) as db:
+        until(lambda: db.count_pending(f"{name}.audit"))
+        assert not db.count_pending(f"{name}.other")

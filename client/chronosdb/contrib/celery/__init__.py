@@ -17,12 +17,14 @@ that sends it. The package uses these terms:
 
 from __future__ import annotations
 
+from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
 
-from kombu.transport import TRANSPORT_ALIASES
+with suppress(ImportError):  # The outbox's relay uses `exchange_rows` without kombu.
+    from kombu.transport import TRANSPORT_ALIASES
 
-TRANSPORT_ALIASES["chronos"] = "chronosdb.contrib.celery.transport:Transport"
+    TRANSPORT_ALIASES["chronos"] = "chronosdb.contrib.celery.transport:Transport"
 
 #: The object that the entry point names: a dummy serializer with no encoder and no decoder.
 NO_SERIALIZER: Final = (None, None, "application/x-chronosdb-none", "binary")

@@ -12,8 +12,6 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
-from kombu.transport.virtual.exchange import TopicExchange
-
 from chronosdb.client import NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.runtime import now_s
@@ -25,6 +23,7 @@ _NEVER_MS: Final = 253_370_764_800_000
 #: How long the bindings of an exchange with temporary queues are cached. Transient messages may
 #: miss a new binding for this long.
 _CACHE_S: Final = 2.0
+_WILDCARDS: Final = {"*": r"[^.]+", "#": ".*"}
 
 
 class Binding(NamedTuple):
@@ -102,4 +101,10 @@ def _key(exchange: str) -> str:
 
 @lru_cache(maxsize=1024)
 def _compiled(pattern: str) -> re.Pattern[str]:
+    """Compile a topic exchange's pattern as kombu does. The outbox's relay may not have kombu."""
+    try:
+        from kombu.transport.virtual.exchange import TopicExchange  # noqa: PLC0415
+    except ImportError:
+        words = (_WILDCARDS.get(word, re.escape(word)) for word in pattern.split("."))
+        return re.compile(r"\.".join(words) + "$")
     return re.compile(TopicExchange(None).key_to_pattern(pattern))

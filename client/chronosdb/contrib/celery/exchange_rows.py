@@ -15,7 +15,7 @@ from chronosdb.client import Event, InvalidArgument
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.names import GROUP, Names
-from chronosdb.contrib.celery.queues import RETENTION_MS
+from chronosdb.contrib.celery.topics import RETENTION_MS
 from chronosdb.contrib.outbox.creation import changed, creation_header
 from chronosdb.contrib.queue_layout import Layout
 

@@ -14,14 +14,18 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import GROUP, Names
 from chronosdb.contrib.celery.priorities import Priorities
 from chronosdb.contrib.celery.storing import store, store_at_once
-from chronosdb.contrib.celery.topics import ensure_topic, group_mode, has_topic, or_create
+from chronosdb.contrib.celery.topics import (
+    RETENTION_MS,
+    ensure_topic,
+    group_mode,
+    has_topic,
+    or_create,
+)
 from chronosdb.contrib.queue_layout import Layouts
 from chronosdb.contrib.task_identity import Bands, split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
 
-#: Finished tasks can be looked up for a day. Unfinished ones are kept however old they are.
-RETENTION_MS: Final = 24 * 3_600_000
 _SETTINGS: Final = {"retention_ms": RETENTION_MS, "dedup_window_ms": RETENTION_MS}
 
 

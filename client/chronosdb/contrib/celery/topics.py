@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from chronosdb.client import Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.names import GROUP
 
 T = TypeVar("T")
+
+#: A queue's finished tasks can be looked up for a day. Unfinished ones are kept however old they are.
+RETENTION_MS: Final = 24 * 3_600_000
 
 
 def has_topic(db: SyncClient, topic: str) -> bool:

@@ -11,7 +11,7 @@ from chronosdb.contrib import outbox
 from chronosdb.contrib.celery.continuation import name_continuations
 from chronosdb.contrib.celery.diversion import Diversion, diverted
 from chronosdb.contrib.celery.names import GROUP
-from chronosdb.contrib.celery.queues import RETENTION_MS
+from chronosdb.contrib.celery.topics import RETENTION_MS
 from chronosdb.contrib.outbox.calls import publish_unrouted
 from chronosdb.contrib.outbox.creation import creation_header
 from chronosdb.contrib.outbox.sql import adapt

@@ -221,12 +221,7 @@ class Relay:
             if row.verb not in _ROUTED_VERBS:
                 events.append((row, row.event()))
                 continue
-            try:
-                routed = import_module("chronosdb.contrib.celery.exchange_rows").routed
-            except ImportError:
-                raise InvalidArgument(
-                    "the relay needs the extra 'celery' to route a task that goes to an exchange"
-                ) from None
+            routed = import_module("chronosdb.contrib.celery.exchange_rows").routed
             for topic, event in routed(self._db, row.event(), bindings).items():
                 events.append((row._replace(topic=topic, verb=_ROUTED_VERBS[row.verb]), event))
         return events
