@@ -17,6 +17,7 @@ from celery.exceptions import TaskRevokedError
 from chronosdb.client.sync import connect
 from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.celery.revocation import Revocations
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
 from tests.contrib.celery_support import Site, close_clients, result_of, until
@@ -194,6 +195,25 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
         until(lambda: "low" in site.labels() and all(one.ready() for one in revoked))
     assert site.labels() == ["high", "low"]
     assert {one.state for one in revoked} == {"REVOKED"}
+
+
+def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, name, monkeypatch):
+    site.app.control.ping(timeout=0.01)
+    with site.app.connection() as connection:
+        site.app.control.mailbox.get_queue("listener")(connection).declare()
+        broadcasts = f"{name}.celery.pidbox__broadcast"
+        heard = []
+        withdraw = Revocations.withdraw
+
+        def count_and_withdraw(*arguments):
+            heard.extend(db.replay(broadcasts, by="published"))
+            withdraw(*arguments)
+
+        monkeypatch.setattr(Revocations, "withdraw", count_and_withdraw)
+        ids = [site.send("record", str(n), countdown=86400).id for n in range(5)]
+        site.app.control.revoke(ids[:4])
+    assert any(b"revoke" in event.payload for event in heard)
+    assert [event.message_id for event in db.pending(f"{name}.celery")] == ids[4:]
 
 
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])

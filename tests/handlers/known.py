@@ -17,7 +17,6 @@ class Known(NamedTuple):
 
 
 _WAITS = ("no_idle_capacity", "no_overtaking")
-_TWIN = ("as_good_as_redis",)
 KNOWN = (
     # Splits
     Known("A split's copies stay for good", ("copies_go_away",)),
@@ -34,16 +33,6 @@ KNOWN = (
         ANY,
         ("Kafka across a split",),
     ),
-    # Clients
-    Known(
-        "A thawed producer waits on a forgotten connection", ("publishes_are_served",), ("thawed",)
-    ),
-    Known(
-        "A revocation of many tasks comes late",
-        _TWIN,
-        ("tasks that started after their revocation",),
-    ),
-    Known("A ping waits behind task events", _TWIN, ("seconds for a ping",)),
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
@@ -19,7 +19,7 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.exchange_rows import Route, targets, unbound
 from chronosdb.contrib.celery.mailboxes import Mailbox, Mailboxes
 from chronosdb.contrib.celery.names import Names, is_reply_queue
-from chronosdb.contrib.celery.notices import Notices
+from chronosdb.contrib.celery.notices import Notice, Notices
 from chronosdb.contrib.celery.queues import Queues
 from chronosdb.contrib.celery.revocation import Revocations, revoked_ids
 from chronosdb.contrib.celery.runtime import at_exit, now_s, sleep
@@ -158,32 +158,54 @@ class Broker:
             ChannelError: no queue is bound for it. That is no error for a transient message that is
                 neither a task nor `mandatory`, such as an event for monitors.
         """
-        exchange = envelope.exchange
-        routing_key = envelope.routing_key
-        if not exchange:
-            self._publish_to(routing_key, envelope, send_id)
+        if not envelope.exchange:
+            self._publish_to(envelope.routing_key, envelope, send_id)
             return
         if ids := revoked_ids(envelope):
-            self.revocations.revoke(self._topics_of_tasks(), ids)
+            # The notes come first, so that a worker which starts now misses nothing. Running
+            # workers must hear of it before the slower work on the queues.
+            self.revocations.note(ids)
+            self._publish_through_exchange(envelope, send_id, mandatory=mandatory)
+            self.revocations.withdraw(self._topics_of_tasks(), ids)
+        else:
+            self._publish_through_exchange(envelope, send_id, mandatory=mandatory)
+
+    def _publish_through_exchange(
+        self, envelope: Envelope, send_id: str, *, mandatory: bool
+    ) -> None:
+        exchange = envelope.exchange
         transient = envelope.is_transient or not self.exchanges.get(exchange, Exchange()).durable
         optional = transient and envelope.task_id is None and not mandatory
         if envelope.task_id is not None:
-            for mailbox in self.mailboxes.matching(exchange, routing_key):
+            for mailbox in self.mailboxes.matching(exchange, envelope.routing_key):
                 self.keep(mailbox)
-        route = partial(self._route, envelope, send_id, optional=optional)
         diversion = current_diversion()
         if diversion is not None and diversion.is_offline and optional:
-            (self.notices or self._offline_notices).add(route, may_wait=False)
+            (self.notices or self._offline_notices).add(Notice(envelope, send_id), may_wait=False)
         elif diversion is not None and diversion.is_offline and envelope.task_id is not None:
             self._route_offline(envelope, send_id, diversion)
         elif optional and self.notices is not None:
-            self.notices.add(route)
+            self.notices.add(Notice(envelope, send_id))
         else:
-            route()
+            self._route(envelope, send_id, optional=optional)
+
+    def send_notices(self, notices: Sequence[Notice]) -> None:
+        """Route transient messages of one exchange. Those for temporary queues share a request."""
+        self._store_bindings()
+        bindings = self.bindings.of(notices[0].envelope.exchange, cached=True)
+        broadcasts = []
+        for notice in notices:
+            for queue in targets(bindings, notice.envelope.routing_key):
+                if queue:
+                    self._put(queue, *notice)
+                else:
+                    broadcasts.append(notice)
+        if broadcasts:
+            self.mailboxes.send_all(broadcasts)
 
     @cached_property
     def _offline_notices(self) -> Notices:
-        notices = Notices()
+        notices = Notices(self.send_notices)
         at_exit(notices.flush)
         return notices
 

@@ -312,7 +312,7 @@ class Channel(StdChannel):
             from chronosdb.contrib.celery.starts import check_starts  # noqa: PLC0415 - needs Celery
 
             check_starts()
-            broker.notices = broker.notices or Notices()
+            broker.notices = broker.notices or Notices(broker.send_notices)
             if mailbox is not None and broker.keep(mailbox):
                 mailbox = None
         if mailbox is None and queue in self._temporary and not broker.queues.is_declared(queue):

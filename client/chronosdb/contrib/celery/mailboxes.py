@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
-from chronosdb.client import ChronosError, ConnectionLost, ReplayedEvent, Seams
+from chronosdb.client import ChronosError, ConnectionLost, Event, ReplayedEvent, Seams
 from chronosdb.client.sync import SyncClient, SyncTail
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import Names
+from chronosdb.contrib.celery.notices import Notice
 from chronosdb.contrib.celery.runtime import new_lock, now_s, sleep, start_daemon
 from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
@@ -225,6 +226,16 @@ class Mailboxes:
         topic = self._names.broadcast(envelope.exchange)
         send = partial(store, self._db, topic, envelope, send_id)
         or_create(send, partial(self.create, envelope.exchange))
+
+    def send_all(self, notices: Sequence[Notice]) -> None:
+        """Do as `send` for messages of one exchange that are not tasks."""
+        exchange = notices[0].envelope.exchange
+        events = [
+            Event(payload=envelope.encode().encode(), message_id=send_id)
+            for envelope, send_id in notices
+        ]
+        send = partial(self._db.publish_many, self._names.broadcast(exchange), events)
+        or_create(send, partial(self.create, exchange))
 
     def _listen(
         self, exchange: str, tail: SyncTail, stack: ExitStack, missed: list[ReplayedEvent]

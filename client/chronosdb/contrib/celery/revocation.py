@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from kombu.serialization import loads
@@ -25,7 +25,7 @@ from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import revocation_lasts_ms
 from chronosdb.contrib.celery.names import GROUP
-from chronosdb.contrib.celery.runtime import new_lock
+from chronosdb.contrib.celery.runtime import new_lock, run_each
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 from chronosdb.contrib.task_identity import event_id
 
@@ -68,19 +68,29 @@ class Revocations:
         self._token: bytes | None = None
         self._lock = new_lock()
 
-    def revoke(self, topics: Iterable[str], ids: list[str]) -> None:
-        """Revoke the unfinished and future tasks that have these ids."""
-        notes = [Event(payload=name.encode()) for name in ids]
-        for topic in topics:
-            with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
-                # With many ids, skip a topic that has no unfinished tasks. Count the pending ones
-                # first: a task that fires meanwhile then shows in the lag.
-                if (
-                    len(ids) <= 2
-                    or self._db.count_pending(topic)
-                    or self._db.group(topic, GROUP).lag
-                ):
-                    notes += filter(None, (self._revoke(topic, name) for name in ids))
+    def note(self, ids: list[str]) -> None:
+        """Have workers discard the tasks with these ids, including future ones."""
+        self._write([Event(payload=name.encode()) for name in ids])
+
+    def withdraw(self, topics: Iterable[str], ids: list[str]) -> None:
+        """Replace the waiting tasks that have these ids with revoked copies."""
+        found = run_each(partial(self._find, ids=ids), list(topics))
+        notes = run_each(lambda place: self._revoke(*place), list(chain.from_iterable(found)))
+        if any(notes):
+            self._write(list(filter(None, notes)))
+
+    def _find(self, topic: str, ids: list[str]) -> list[tuple[str, str]]:
+        """Return the topic with each of the ids that may be unfinished there."""
+        if len(ids) <= 2:
+            return [(topic, name) for name in ids]
+        with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
+            # Count the pending tasks first: one that fires meanwhile then shows in the lag.
+            if self._db.count_pending(topic) or self._db.group(topic, GROUP).lag:
+                events = self._db.get_many(topic, [(name, None) for name in ids])
+                return [(topic, event.message_id) for event in events if event]
+        return []
+
+    def _write(self, notes: list[Event]) -> None:
         or_create(
             partial(self._db.publish_many, self._topic, notes),
             partial(ensure_topic, self._db, self._topic, _SETTINGS),
@@ -129,6 +139,11 @@ class Revocations:
         return replace(envelope, revoked=True, headers=envelope.headers | {"eta": None})
 
     def _revoke(self, topic: str, name: str) -> Event | None:
+        with suppress(NotFound):  # The topic is gone.
+            return self._replace(topic, name)
+        return None
+
+    def _replace(self, topic: str, name: str) -> Event | None:
         """Replace a task's event in one topic with a copy that is marked as revoked.
 
         If a worker has the task, it cannot be withdrawn. Then return an extra note, in the form

@@ -9,8 +9,15 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_THREADS: Final = 32
 
 
 def now_s() -> float:
@@ -36,6 +43,14 @@ def new_lock() -> AbstractContextManager[object]:
 def start_daemon(function: Callable[[], None], name: str) -> None:
     """Run `function` in a thread that does not delay interpreter exit."""
     threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def run_each(function: Callable[[T], R], items: Sequence[T]) -> list[R]:
+    """Call a function that waits for requests with each item, many at a time."""
+    if len(items) <= 1:
+        return list(map(function, items))
+    with ThreadPoolExecutor(_THREADS, "chronosdb-celery") as threads:
+        return list(threads.map(function, items))
 
 
 def at_exit(function: Callable[[], None]) -> None:
