@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.wire import messages as m
 from tests.node.groups.test_keyed import ids, publish
 from tests.support.fleet import LONG_S, fleet_of, jobs
@@ -162,3 +163,12 @@ async def test_a_forced_reset_takes_back_the_buffers(node, db):
         await db.reset_group("t", "g", to="latest", force=True)
         await trio.sleep(20)
         assert list(fleet.starts) == ["0"]
+
+
+def test_a_quick_workers_buffer_is_refilled_in_large_frames():
+    slots = Slots(4, ahead=300)
+    slots.held = 294
+    assert slots.room(0, is_idle=False) == 0
+    assert slots.room(0, is_idle=True) == 10
+    slots.held = 200
+    assert slots.room(0, is_idle=False) == 104

@@ -62,7 +62,9 @@ class Slots:
         """
         cap = sys.maxsize if self.cap is None else self.cap
         room = min(self._limit(now_ms), cap) - self.held
-        if room > 0:
+        # A buffer is refilled in large frames, and not with an event for each ack.
+        is_refill = self.cap is None and not (self.is_enforced or is_idle)
+        if room > (self._ahead // 3 if is_refill else 0):
             return room
         return self.held if is_idle and self.cap is None else 0
 
