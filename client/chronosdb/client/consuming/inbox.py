@@ -332,8 +332,8 @@ class Inbox:
 
     def note_claimed(self, slices: Sequence[Slice], now_s: float) -> None:
         """Record that events start. If one must run alone, the time for that counts from now."""
-        if self._isolated in slices and self._isolated.chunk.alone_s:
-            self._alone_until_s = now_s + self._isolated.chunk.alone_s
+        if (part := self._isolated) is not None and part in slices and part.chunk.alone_s:
+            self._alone_until_s = now_s + part.chunk.alone_s
             self._isolated_changed.fire()
 
     async def end_isolations(self) -> None:

@@ -64,7 +64,13 @@ export class Leases {
    * is on the way, and settles this delivery too.
    */
   hold(
-    { receipt, suspicion = 0, alone_ms: aloneMs, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
+    {
+      receipt,
+      suspicion = 0,
+      alone_ms: aloneMs,
+      sent_ts: sentTs,
+      ...delivery
+    }: Schemas["Delivery"],
     asked: { at: number; uncountedMs: number },
   ): Lease | undefined {
     if (this.#finished.has(receipt)) return undefined;
