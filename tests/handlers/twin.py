@@ -82,6 +82,8 @@ def compare(program, history, on_redis):
     findings = [
         one._replace(rule="twin_runs") for one in on_redis.findings if one.rule == "programs_end"
     ]
+    if history.calls and not on_redis.calls:
+        findings.append(Finding("twin_runs", "no task has run on Redis", frozenset()))
     theirs = outcomes(program, on_redis)
     for name, ours in outcomes(program, history).items():
         factor, amount = _NOISE[name]
