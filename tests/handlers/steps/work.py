@@ -12,9 +12,11 @@ from tests.handlers.connections import Connections
 from tests.handlers.history import Publish
 from tests.handlers.ledger import Ledger
 from tests.handlers.producers import NotSent
+from tests.support.stopped_tasks import Process
 
 #: These steps publish one batch each, and differ only in their jobs.
 BATCHES = ("flood", "burst", "long_jobs", "delayed", "timers", "expiring", "urgent", "poison")
+_FROZEN_S = 13
 STEPS = ("trickle", "repeat", "thaw_producer")
 _PATIENCE_S = 240
 
@@ -57,9 +59,14 @@ async def thaw_producer(world, span, job):
     """Publish from a producer that was frozen, and whose connections a NAT has forgotten."""
     connections = Connections(world, world.program.producer_latency_s)
     async with world.locks["thawing"], AsyncExitStack() as stack:
-        world.producers.thawed = await world.connect(stack, connections)
-        await world.insist(world.producers.thawed.count_pending, world.program.topic)
-        await trio.sleep(3)
+        with (process := Process()).bearing():
+            world.producers.thawed = await world.connect(stack, connections)
+            await world.insist(world.producers.thawed.count_pending, world.program.topic)
+        process.stop()
+        try:
+            await trio.sleep(_FROZEN_S)
+        finally:
+            process.go_on()
         connections.forget()
         await publish(world, span, "thawed", [job])
 
