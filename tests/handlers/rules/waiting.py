@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
+from functools import lru_cache
 from itertools import groupby
 from math import inf
 from typing import NamedTuple
@@ -67,6 +68,7 @@ def _excused(view):
     return union(found)
 
 
+@lru_cache(maxsize=1)
 def _waits(view):
     """Return the periods in which each job could have had its first call."""
     excused = _excused(view)
@@ -95,8 +97,8 @@ def _key_is_held(view, job, until_s):
     found = [(0, earlier[-1].start_s + 1 / rate)] if earlier else []
     # An earlier job that has expired or was cancelled in the end was the one that waited.
     for other, publish in view.history.publishes.items():
-        is_ahead = other.key == job.key and other is not job and not view.precedes(job, other)
-        if is_ahead and view.first_start_s(other) > until_s:
+        is_later = other.key == job.key and view.first_start_s(other) > until_s
+        if is_later and other is not job and not view.precedes(job, other):
             found.append((publish.called_s, min(publish.expires_s, _cancelled_s(view, other))))
     limit = 1 if view.group.mode == "keyed" else view.tightest("key_concurrency", 0, until_s)
     if limit < inf:
@@ -111,6 +113,7 @@ def _cancelled_s(view, job):
     return max((one.returned_s for one in changes), default=inf)
 
 
+@lru_cache(maxsize=4096)
 def _freed_s(view, call):
     """Return when a call's key is free again at the latest."""
     if call.has_failed or view.may_have_lost_lease(call):
