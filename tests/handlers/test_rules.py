@@ -96,6 +96,13 @@ def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
 
 
+@pytest.mark.parametrize(("took_s", "is_broken"), [(3, False), (7, True)])
+def test_a_thawed_producer_may_wait_briefly(took_s, is_broken):
+    program, history = case([])
+    history.readings.append(Reading("publish", 1, 1 + took_s, ("thawed", [A], "")))
+    assert ("publishes_are_served" in broken(program, history)) == is_broken
+
+
 def test_every_rule_has_a_bad_history():
     rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}

@@ -13,6 +13,8 @@ from tests.support.prometheus import fired_if_lasting
 #: The longest time that a publish may take in a split, and while nothing is wrong.
 _SPLIT_S = 5.0
 _PUBLISH_S = 2.0
+#: A thawed producer first waits for its old connection, and then makes a new one.
+_THAW_S = 4.0
 
 
 def _readings(around, *names):
@@ -178,6 +180,7 @@ def publishes_are_served(around):
         span = reading.begin_s, reading.end_s
         is_split = overlap(around.splits, *span)
         allowed_s = (_SPLIT_S if is_split else _PUBLISH_S) + around.slack_s
+        allowed_s += _THAW_S * (via == "thawed")
         is_slow = span[1] - span[0] > allowed_s and not overlap(around.unsettled, *span)
         is_slow &= via not in {"celery", "django"}  # They send a batch task by task.
         if (error or is_slow) and not overlap(around.down, *span):
