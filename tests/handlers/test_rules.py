@@ -96,6 +96,17 @@ def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
 
 
+@pytest.mark.parametrize(("next_s", "is_broken"), [(11, False), (20, True)])
+def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_broken):
+    long = Job("l.0", "l", 50)
+    program, history = case([(long, 0, 1), (long, 1, 2), (long, 3), (B, next_s)], workers=3)
+    history.lives[0].plan = Consumer("async", {"concurrency": 2})
+    for call in history.calls[:2]:
+        call.life.was_killed = call.has_failed = True
+        call.life.left_s = call.end_s = call.start_s + 1
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("took_s", "is_broken"), [(3, False), (7, True)])
 def test_a_thawed_producer_may_wait_briefly(took_s, is_broken):
     program, history = case([])

@@ -134,17 +134,22 @@ def _free_periods(view, life):
 def _isolating(view, calls):
     """Yield when a worker ran a job alone, to learn whether that has killed other workers (I19).
 
-    That is known once the job has run for longer than it did in those workers.
+    That takes twice as long as the job ran in those workers, as far as the node knows, and 5 s.
     """
     previous_s = 0.0
     for call in calls:
         crashes = [one for one in view.by_job[call.job] if one.start_s < call.start_s]
         crashes = [one for one in crashes if one.life.was_killed]
         if len(crashes) > 1:
-            longest_s = max(one.life.left_s - one.start_s for one in crashes)
+            longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, crashes[-1].life.left_s)
-            yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 1)
+            yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 5)
             previous_s = call.end_s
+
+
+def _missed_s(view, life):
+    """Return when the node takes a killed worker to have crashed."""
+    return life.left_s + (view.program.ack_timeout_s if life.plan.kind in OVER_HTTP else 0.5)
 
 
 def no_idle_capacity(view):
