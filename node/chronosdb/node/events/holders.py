@@ -10,6 +10,7 @@ from typing import Final
 
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.members import Need
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.sched import Run, RunSet, Stage
@@ -40,12 +41,18 @@ class Holders:
         self._buffered |= members
         return bool(members)
 
-    async def inquire(self, *, release: bool = False) -> None:
-        """Ask the noted members for the contents of their buffers, or to `release` those."""
+    async def take_back(self) -> None:
+        """Have the noted members return their unstarted events, and wait until they have."""
+        for member in self._buffered:
+            held = self._leader.deliveries.in_flight(member.group, member)
+            member.take_back(self._leader.id.partition, held, Need.ALL)
+        await self.inquire()
+
+    async def inquire(self) -> None:
+        """Ask the noted members for the contents of their buffers."""
 
         async def ask(member: Subscription) -> None:
-            partition = self._leader.id.partition
-            self._buffered[member] = await member.inquire(partition, release=release)
+            self._buffered[member] = await member.inquire(self._leader.id.partition)
 
         await run_each(list(self._buffered), ask, _CONCURRENT_INQUIRIES)
 

@@ -46,7 +46,7 @@ class Withdrawer:
             if positions := _not_withdrawn(leader, positions):
                 holders = Holders(self._consumers, leader)
                 held.update(name for name in leader.groups if holders.add(name, positions))
-                await holders.inquire(release=True)
+                await holders.take_back()
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
 
@@ -164,7 +164,7 @@ class Withdrawer:
                 own = positions if at is None else RunSet([(at, at + 1)])
                 if holders.add(name, own, first_attempts=not retries) and not dry_run:
                     held.add(name)
-            await holders.inquire(release=not dry_run)
+            await (holders.inquire() if dry_run else holders.take_back())
             plan = self._plan(leader, positions, successors, retries, spares_unknown=spares_unknown)
             _checked(leader, plan)
             if dry_run:

@@ -226,8 +226,8 @@ class Subscription(Member):
                 del self._lease_requests[partition]
             request[1](report)
 
-    async def inquire(self, partition: int, *, release: bool = False) -> RunSet:
-        """Return the positions in the client's buffer, or have it `release` them.
+    async def inquire(self, partition: int) -> RunSet:
+        """Return the positions in the client's buffer, once it has obeyed every earlier `take_back`.
 
         A client that is too old or too slow to answer counts as having started all its events.
         """
@@ -235,7 +235,7 @@ class Subscription(Member):
             serial = self._serial = self._serial + 1
             answer = self._inquiries[serial] = Future[RunSet]()
             try:
-                self._send(Inquire(self.subscription, partition, serial, release))
+                self._send(Inquire(self.subscription, partition, serial, release=False))
                 with trio.move_on_after(_INQUIRY_S):
                     return await answer.get()
             finally:

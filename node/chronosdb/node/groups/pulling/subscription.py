@@ -10,6 +10,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.members import Need
 from chronosdb.node.partition.views.roster import PULLERS
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
@@ -41,12 +42,19 @@ class PullSubscription(Subscription):
         self._holders = defaultdict[int, dict[int, m.WorkerInfo]](dict)
         #: When no worker has an event of a partition in its buffer any more.
         self._emptied_s: dict[int, float] = {}
+        #: The same, for the events that were sent before the last `take_back`.
+        self._taken_back_s: dict[int, float] = {}
 
     @override
-    async def inquire(self, partition: int, *, release: bool = False) -> RunSet:
+    def take_back(self, partition: int, held: int, need: Need) -> None:
         """Nobody can ask these workers, but they empty their buffers by themselves."""
-        if release and partition in self._emptied_s:
-            await trio.sleep_until(self._emptied_s[partition])
+        if need is Need.ALL and partition in self._emptied_s:
+            self._taken_back_s[partition] = self._emptied_s[partition]
+
+    @override
+    async def inquire(self, partition: int) -> RunSet:
+        if partition in self._taken_back_s:
+            await trio.sleep_until(self._taken_back_s[partition])
         return RunSet()
 
     @override
