@@ -11,7 +11,15 @@ from unittest.mock import patch
 
 import trio
 
-from chronosdb.client import ConnectionLost, Delivery, NotLeader, Overloaded, Reject, Timeout, Worker
+from chronosdb.client import (
+    ConnectionLost,
+    Delivery,
+    NotLeader,
+    Overloaded,
+    Reject,
+    Timeout,
+    Worker,
+)
 from chronosdb.client.sync.bridge import Bridge
 from tests.handlers.connections import Connections
 from tests.handlers.history import Call, Life
@@ -271,7 +279,9 @@ class BatchProcess(InProcess):
                 await trio.sleep(BATCH_S)
                 for call in calls:
                     call.end_s = min(call.end_s, trio.current_time())
-                with suppress(ConnectionLost, NotLeader, Overloaded, Timeout):  # The client goes on trying.
+                with suppress(
+                    ConnectionLost, NotLeader, Overloaded, Timeout
+                ):  # The client goes on trying.
                     await batch.ack()
 
     def stop(self):

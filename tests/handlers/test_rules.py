@@ -96,6 +96,12 @@ def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
 
 
+def test_retrying_dead_letters_excuses_no_repeat_without_a_reset():
+    job = Job("a.0", "a", 0.2, "reject")
+    spans = [Span("retry_letters", (), 1, 2)]
+    assert "no_needless_repeat" in broken(*case([(job, 3), (job, 4)], spans=spans))
+
+
 @pytest.mark.parametrize(("next_s", "is_broken"), [(11, False), (20, True)])
 def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_broken):
     long = Job("l.0", "l", 50)

@@ -77,7 +77,9 @@ def no_needless_repeat(view):
     if "fetch" in view.group.kinds:
         return
     for job, calls in view.by_job.items():
-        for earlier, later in pairwise(calls):
+        # After a reset, a dead letter that was retried runs both as itself and as its retry.
+        is_doubled = job.then in {"reject", "crash"} and view.history.periods_of("retry_letters")
+        for earlier, later in () if is_doubled and view.rewinds else pairwise(calls):
             is_rewound = overlap(widened(view.rewinds, _SPREAD_S), earlier.start_s, later.start_s)
             if not (earlier.has_failed or is_rewound or view.may_have_lost_lease(earlier)):
                 text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
@@ -168,6 +170,10 @@ def key_order(view):
     for calls in view.by_key.values():
         # A retried dead letter runs after its key's other events.
         judged = [one for one in calls if one.job.then not in {"reject", "crash"}]
+        # The copies of revoked tasks are stored in any order.
+        judged = [
+            one for one in judged if not view.around.ledger.possible_changes(one.job, inf, "revoke")
+        ]
         judged = [one for one in judged if is_keyed or one is view.by_job[one.job][0]]
         for earlier, later in pairwise(judged):
             is_early = is_keyed and later.start_s < _held_until_s(view, earlier)

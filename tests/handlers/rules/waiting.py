@@ -138,7 +138,7 @@ def _isolating(view, calls):
     """
     previous_s = 0.0
     for call in calls:
-        crashes = [one for one in view.by_job[call.job] if one.start_s < call.start_s]
+        crashes = [one for one in view.by_job[call.job] if one.life.left_s <= call.start_s]
         crashes = [one for one in crashes if one.life.was_killed]
         if len(crashes) > 1:
             longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
