@@ -8,8 +8,9 @@ from tests.handlers.programs import TIMER_S, WORKERS, Consumer, Group, Job, Prog
 from tests.handlers.steps import STEPS
 from tests.handlers.steps.growing import SPLIT_PHASES
 
-#: One node or several machines in virtual time; real processes; and Celery beside Redis.
-KINDS = ("node", "cluster", "real", "twin")
+#: In virtual time: one node, several machines, and those with most steps at once. Then real
+#: processes, and Celery beside Redis.
+KINDS = ("node", "cluster", "crowd", "real", "twin")
 #: The settings that Celery's manual recommends for long tasks.
 LONG_TASKS = {"acks_late": True, "prefetch": 1}
 CLUSTER_STEPS = frozenset(
@@ -50,14 +51,27 @@ _QUICK_WORK = ("burst", "delayed", "expiring", "urgent", "poison", "new_group", 
 #: These happen at most once in a program, because they take long or cannot be repeated.
 _ONCE = ("finalize", "replace_machine", "add_machine", "restore", "stay_away", "poison")
 _ONCE += tuple(CELERY_STEPS)
+#: The seeds of the kind "crowd" take these in turn, as the step that most others meet.
+_CROWDED = (
+    "restart",
+    "hang_disk",
+    "restore",
+    "kill",
+    "replace_machine",
+    "freeze",
+    "change_workers",
+)
 
 
 def generate(kind, seed):
     rng = Random(f"{kind} {seed}")
     program = Program([], seed=seed, is_real=kind in {"real", "twin"}, has_twin=kind == "twin")
+    is_crowd = kind == "crowd"
+    kind = "cluster" if is_crowd else kind
     _choose_site(rng, program, kind)
     program.groups = _groups(rng, program, kind)
-    _Steps(rng, program, kind).write()
+    steps = _Steps(rng, program, kind)
+    (steps.write_crowd if is_crowd else steps.write)()
     return program
 
 
@@ -208,10 +222,22 @@ class _Steps:
                 self._reshape()
             self._delay(name)
 
-    def _volley(self, first):
+    def write_crowd(self):
+        """Start most steps together with an outage. A short outage would seldom meet them by chance."""
+        self.spares_majority = False
+        self.add("trickle", "native", [self.job(f"u{n}", 0) for n in range(40)], 0.6)
+        self.step("burst")
+        self.step("timers")
+        self.add("wait", 2)
+        others = [name for name in STEPS if name not in {*_OUTAGES, "add_machine"}]
+        others.append(self.rng.choice(_CROWDED))
+        self._volley(_CROWDED[self.program.seed % len(_CROWDED)], others, share=0.75)
+
+    def _volley(self, first, others=None, share=0.6):
         """Start a step together with most of the short ones, which would otherwise seldom meet."""
-        others = [name for name in (*_SHORT, *_QUICK_WORK) if name not in {first, "finalize"}]
-        names = [name for name in others if self._is_possible(name) and self.rng.random() < 0.6]
+        others = others or [name for name in (*_SHORT, *_QUICK_WORK) if name != "finalize"]
+        names = [name for name in others if name != first and self._is_possible(name)]
+        names = [name for name in names if self.rng.random() < share]
         names = [name for name in names if name not in _ONCE or name not in self.used]
         # Choosing a step's arguments can add other steps before it.
         steps = [(name, *getattr(self, name, tuple)()) for name in [*names, first]]
