@@ -25,6 +25,8 @@ _SPLIT_S = 5.0
 #: A worker announces at most this many times the starts of so many seconds ahead.
 _ANNOUNCED = 4
 _ANNOUNCED_S = 0.25
+#: How long a pull waits for events.
+_PULL_S = 5.0
 
 
 class _Wait(NamedTuple):
@@ -140,7 +142,9 @@ def _isolating(view, calls):
     for call in calls:
         crashes = [one for one in view.by_job[call.job] if one.life.left_s <= call.start_s]
         crashes = [one for one in crashes if one.life.was_killed]
-        if len(crashes) > 1:
+        # For the first crash, it is enough that the job was in the worker's buffer.
+        kills = sum(life.was_killed and life.left_s <= call.start_s for life in view.lives)
+        if crashes and kills > 1:
             longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, crashes[-1].life.left_s)
             yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 5)
@@ -194,9 +198,16 @@ class _KeptByFrozen:
         for life in self._view.lives:
             for stall in life.stalls:
                 own = self._jobs[life, stall]
-                is_earlier = self._view.history.publishes[job].called_s <= stall[0]
+                called_s = self._view.history.publishes[job].called_s
+                is_earlier = called_s <= stall[0]
+                kept_s = stall[1]
+                if life.plan.kind == "pull":  # It may miss the response to its open request.
+                    is_earlier = called_s <= stall[0] + _PULL_S
+                    kept_s = stall[0] + _PULL_S + self._view.program.ack_timeout_s
                 is_bounded = end_s < stall[0] + 2 * life.plan.timeout_s + _MOVE_S
-                is_kept = is_earlier and is_bounded and overlap([stall], begin_s, end_s)
+                is_kept = (
+                    is_earlier and is_bounded and overlap([(stall[0], kept_s)], begin_s, end_s)
+                )
                 if is_kept and len(own | {job}) <= self._announced(life, stall[0]):
                     own.add(job)
                     return True

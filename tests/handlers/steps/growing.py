@@ -9,6 +9,7 @@ from math import inf
 import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument, NotFound
+from chronosdb.node.backup.errors import BackupError
 from tests.handlers.steps.audit import listed
 
 STEPS = (
@@ -66,7 +67,7 @@ async def backup(world, span):
         span.begin_s = trio.current_time()
         try:
             await world.backups.create(lambda phase: world.enter(span, phase))
-        except* ChronosError as errors:
+        except* (BackupError, ChronosError) as errors:  # `operations_succeed` judges these.
             span.outcome = f"failed: {errors.exceptions[0]!r}"
 
 
