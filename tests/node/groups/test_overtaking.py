@@ -8,6 +8,7 @@ from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.wire import messages as m
 from tests.node.groups.test_keyed import ids, publish
 from tests.support.fleet import LONG_S, fleet_of, jobs
+from tests.support.http_api import Api
 
 
 @pytest.fixture
@@ -172,3 +173,12 @@ def test_a_quick_workers_buffer_is_refilled_in_large_frames():
     assert slots.room(0, is_idle=True) == 10
     slots.held = 200
     assert slots.room(0, is_idle=False) == 104
+
+
+async def test_a_waiting_pull_gets_the_events_of_a_busy_worker(node, db):
+    async with fleet_of(node) as fleet:
+        await fleet.add()
+        await db.publish_many("t", jobs([LONG_S, 1]))
+        await trio.sleep(5)
+        answer = await Api(node).post("/topics/t/groups/g/pull", wait="3s")
+        assert [event["message_id"] for event in answer["events"]] == ["1"]

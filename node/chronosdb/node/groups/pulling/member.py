@@ -65,9 +65,13 @@ class PullMember:
         """Wait until an event is ready. This ends the earlier wait that `node` has abandoned."""
         if node in self._watches:
             self._watches[node].cancel()
-        with trio.move_on_after(wait_s) as self._watches[node]:
-            while not self.ready():
-                await self._waiters.park()
+        self.subscription.watchers += 1
+        try:
+            with trio.move_on_after(wait_s) as self._watches[node]:
+                while not self.ready():
+                    await self._waiters.park()
+        finally:
+            self.subscription.watchers -= 1
 
     async def take(self, request: Pull) -> list[m.Deliver]:
         """Take back the events of a lost response, and lease some of those that are ready now."""

@@ -56,6 +56,8 @@ class Member(Protocol):
     on_ready: Callable[[Member], None] | None = None
     #: Whether `capacity` can grow without a call of `on_ready`, so that the pool must keep asking.
     is_polled: bool = False
+    #: How many requests of a polled member wait for an event. They have capacity once there is one.
+    watchers: int = 0
     #: Its identity on a group's roster, which stays the same after a reconnect and on other nodes.
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.

@@ -25,6 +25,8 @@ class Pool:
         #: member that has capacity is listed. Others are dropped when they come up.
         self._ready: OrderedDict[int, Member] = OrderedDict()
         self._idle: OrderedDict[int, Member] = OrderedDict()
+        #: The polled members, by id. All pulls of a group share one.
+        self._polled: dict[int, Member] = {}
         #: The callbacks of the partitions that wait for a member with capacity, as an ordered set.
         self._waiting: dict[Callable[[], None], None] = {}
         #: How often a member has reported that it has finished events.
@@ -41,6 +43,8 @@ class Pool:
         """Add a member, which calls `offer` from now on."""
         former, self.sole = self.sole, None if self.members else member
         self.members[member.id] = member
+        if member.is_polled:
+            self._polled[member.id] = member
         member.on_ready = self.offer
         self.offer(member)
         if former is not None:
@@ -52,6 +56,7 @@ class Pool:
         del self.members[member.id]
         self._ready.pop(member.id, None)
         self._idle.pop(member.id, None)
+        self._polled.pop(member.id, None)
         self.isolating.pop(member.id, None)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
 
@@ -85,7 +90,9 @@ class Pool:
         return list(islice(_able(self._idle, only_idle=True), limit))
 
     def has_other(self, member: Member) -> bool:
-        """Tell whether any member but this one has capacity."""
+        """Tell whether any member but this one has capacity, or would have for an event."""
+        if any(other.watchers for other in self._polled.values()):
+            return True
         return any(other is not member for other in self.candidates())
 
     def note_finished(self, member_id: int | None) -> None:
