@@ -147,8 +147,8 @@ def _isolating(view, calls):
         if crashes and kills > 1:
             longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, crashes[-1].life.left_s)
-            yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 5)
-            previous_s = call.end_s
+            previous_s = min(call.end_s, call.start_s + 2 * longest_s + 5)
+            yield since_s, previous_s  # It first waits until the worker's other calls have ended.
 
 
 def _missed_s(view, life):
