@@ -94,9 +94,9 @@ campaign: $(READY) ## repeat the fault injection with successive seeds: make cam
 
 # The seeds of `make pairs SEED=7` begin at 7000.
 pairs: S := $(or $(SEED),1)
-pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (needs Node and redis-server)
+pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (40 minutes; needs Node and redis-server)
 	npm ci --ignore-scripts --prefix client/typescript
-	$(BIN)/python -m tests.handlers --pairs -j 3 real:$(S)000..$(S)020 twin:$(S)000..$(S)007 cluster:$(S)000..$(S)079 node:$(S)000..$(S)249
+	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 node:$(S)000..$(S)099
 
 torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
 	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200

@@ -111,8 +111,8 @@ def _names(_context, _parameter, words):
 def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     """Run one program for each seed, and print the rules that it breaks.
 
-    KIND is `node` or `cluster` for virtual time, `real` for real processes, or `twin` for Celery
-    beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
+    KIND is `node`, `cluster` or `crowd` for virtual time, `real` for real processes, or `twin` for
+    Celery beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
     """
     # Many container images set this. Each process of a program would then compile the sources.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
