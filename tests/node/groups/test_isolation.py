@@ -76,6 +76,22 @@ async def test_an_isolated_event_runs_although_no_worker_is_ever_empty(node, db)
         assert "killed0" in fleet.starts
 
 
+async def test_an_isolated_event_does_not_keep_others_in_a_busy_worker(node, db):
+    await isolate(node, db, [1])
+    await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
+    await crash(node, 1)
+    async with fleet_of(node) as fleet:
+        await fleet.add()
+        await db.publish_many("t", jobs([LONG_S], "first"))
+        await trio.sleep(4)
+        await db.publish_many("t", jobs([1], "short"))
+        await trio.sleep(1)
+        await db.publish_many("t", jobs([LONG_S], "second"))
+        await fleet.add(concurrency=4)
+        await trio.sleep(5)
+        assert "short0" in fleet.starts
+
+
 async def test_an_isolated_event_goes_to_an_empty_worker(node, db):
     await isolate(node, db, [1])
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)

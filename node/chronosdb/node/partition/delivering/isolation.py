@@ -43,6 +43,7 @@ def place(
     if pool.sole is not None:  # It runs them one by one, but a second member may join.
         member.isolated_stages()  # Forgets those that have ended.
         member.isolated += tuple((queue, at) for part in isolated for at in range(*part[:2]))
+        member.is_crowded = True
         pool.isolating[member.id] = member
         return list(grants)
 
@@ -58,6 +59,7 @@ def place(
     rest = [Grant(start + 1, stop, attempt)] if start + 1 < stop else []
     undo([*rest, *isolated[1:], *others], 0)
     member.isolated += ((queue, start),)
+    member.is_crowded = member.slots is not None and member.slots.held > member.slots.least
     pool.isolating[member.id] = member
     return [Grant(start, start + 1, attempt)]
 
@@ -86,9 +88,12 @@ def _end(queue: GroupQueue, member: Member, position: int, attempt: int) -> None
 def is_making_room(pool: Pool, member: Member) -> bool:
     """Tell whether a member must keep an isolated event that waits for its other calls to end.
 
-    The event would only begin the same wait again on any other member but an empty one.
+    The event would only begin the same wait again on any other member but an empty one. But a
+    member cannot return its other buffered events without it, and those must not wait.
     """
-    if not member.isolated or set(member.isolated_stages()) != {Stage.BUFFERED}:
+    if member.is_crowded or not member.isolated:
+        return False
+    if set(member.isolated_stages()) != {Stage.BUFFERED}:
         return False
     return not (member.slots and member.slots.held > 1 and _empty_member(pool))
 

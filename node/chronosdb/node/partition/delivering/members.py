@@ -72,6 +72,8 @@ class Member(Protocol):
     slots: Slots | None = None
     #: The queue and position of each event that it was sent to run alone. Some may have ended.
     isolated: tuple[tuple[GroupQueue, int], ...] = ()
+    #: Whether other events may wait in its buffer beside those.
+    is_crowded: bool = False
 
     def isolated_stages(self) -> list[Stage]:
         """Return the stage of each isolated event that the member still holds."""
