@@ -23,10 +23,12 @@ from chronosdb.sched.retry_queue import RetryQueue
 from chronosdb.sched.retry_table import RETRY_ROW, Retry, RetryRows, RetryTable
 from chronosdb.sched.runs import Run, RunMap, RunSet
 from chronosdb.sched.suspects import Suspicion
+from chronosdb.sched.visible import ALL_VISIBLE, Visible
 from chronosdb.sched.wheel import Wheel
 from chronosdb.sched.zones import RELEASE as TZDATA_RELEASE
 
 __all__ = [
+    "ALL_VISIBLE",
     "ATTEMPTS_MAX",
     "RETRY_ROW",
     "TZDATA_RELEASE",
@@ -63,6 +65,7 @@ __all__ = [
     "Share",
     "Stage",
     "Suspicion",
+    "Visible",
     "Wanted",
     "Wheel",
     "assign",

@@ -2,6 +2,7 @@
 
 An event's *position* is its number in firing order. An event is *settled* once it needs no more
 deliveries. A cursor holds the lowest unsettled position, plus the settled ranges above it.
+Positions that a split has hidden count as settled, and the ranges are spans (`visible.py`).
 
 Encoding, version 1: the byte 1, then LEB128 varints. The first varint is the lowest unsettled
 position. Each range adds two more: the length of the gap before it, and its own length. Both are at
@@ -17,7 +18,8 @@ import numpy as np
 
 from chronosdb.sched import varint
 from chronosdb.sched.errors import CorruptStateError
-from chronosdb.sched.runs import RunSet, count
+from chronosdb.sched.runs import RunSet
+from chronosdb.sched.visible import ALL_VISIBLE, Visible
 
 if TYPE_CHECKING:
     from chronosdb.sched.runs import Run
@@ -29,11 +31,13 @@ POSITION_MAX: Final = varint.VALUE_MAX
 class Cursor:
     """Tracks which of a partition's events a consumer group has finished with."""
 
-    __slots__ = ("_above", "_low")
+    __slots__ = ("_above", "_low", "visible")
 
-    def __init__(self, low: int = 0) -> None:
+    def __init__(self, low: int = 0, visible: Visible = ALL_VISIBLE) -> None:
         assert 0 <= low <= POSITION_MAX
-        # Invariant: never decreases, and the position `low` itself is unsettled.
+        #: The positions that the group has to settle. Only `step_over` changes it.
+        self.visible = visible
+        # Invariant: never decreases, and the first visible position from `low` on is unsettled.
         self._low = low
         # Invariant: every run in it starts above `low`.
         self._above = RunSet()
@@ -50,7 +54,7 @@ class Cursor:
 
     def copy(self) -> Cursor:
         """Return an independent copy."""
-        other = Cursor(self._low)
+        other = Cursor(self._low, self.visible)
         other._above = self._above.copy()
         return other
 
@@ -63,6 +67,13 @@ class Cursor:
         """Return a copy of the ranges of finished events that follow the first unfinished one."""
         return self._above.copy()
 
+    def step_over(self, visible: Visible) -> None:
+        """Treat all positions that are not `visible` as settled from now on."""
+        self.visible = visible
+        above, self._above = self._above, RunSet()
+        for span in visible.spans(above):
+            self.settle(*span)
+
     def settle(self, start: int, stop: int) -> list[Run]:
         """Mark the events numbered `[start, stop)` as needing no more deliveries.
 
@@ -71,6 +82,11 @@ class Cursor:
         assert 0 <= start < stop <= POSITION_MAX
         if stop <= self._low:
             return []
+        if self._low < self.visible.end:
+            self._low = self.visible.first(self._low)
+            start, stop = self.visible.span(max(start, self._low), stop)
+            if start >= stop:
+                return []
         if start == self._low and not self._above.count:
             self._low = stop
             return [(start, stop)]
@@ -83,23 +99,28 @@ class Cursor:
 
     def is_settled(self, position: int) -> bool:
         """Return whether the event numbered `position` needs no more deliveries."""
-        return position < self._low or position in self._above
+        return position < self._low or position in self._above or position not in self.visible
 
     def unsettled(self, start: int, stop: int) -> list[Run]:
         """Return the unfinished events among those numbered `[start, stop)`, as ranges."""
-        return self._above.gaps(max(start, self._low), stop)
+        spans = self.unsettled_spans(start, stop)
+        return self.visible.exact(spans) if start < self.visible.end else spans
+
+    def unsettled_spans(self, start: int, stop: int) -> list[Run]:
+        """Like `unsettled`, but return spans."""
+        return self._above.gaps(*self.visible.span(max(start, self._low), stop))
 
     def next_unsettled(self, start: int) -> int:
         """Return the number of the first unfinished event at or after `start`."""
-        gap = self._above.next_gap(max(start, self._low), POSITION_MAX)
+        gap = self._above.next_gap(self.visible.first(max(start, self._low)), POSITION_MAX)
         return POSITION_MAX if gap is None else gap[0]
 
     def lag(self, end: int) -> int:
         """Count how many of the partition's first `end` fired events the group has not finished."""
         highest = self._above.last()
-        if highest is None or highest[1] <= end:
+        if self._low >= self.visible.end and (highest is None or highest[1] <= end):
             return max(0, end - self._low - len(self._above))
-        return count(self.unsettled(self._low, end))
+        return self.visible.total(self._above.gaps(self._low, end))
 
     def to_bytes(self) -> bytes:
         """Encode the cursor in the format given in the module docstring."""

@@ -46,6 +46,8 @@ LINES_MAX: Final = 262_144
 #: The most owners that a queue without limits remembers. The retries of any further events share
 #: the turn of the events without a key.
 OWNERS_MAX: Final = 262_144
+#: Stands for the key of a hidden position. It has no line, because `shortened` returns none so long.
+_NO_EVENT: Final = bytes(32)
 
 
 def _do_nothing() -> None:
@@ -213,6 +215,10 @@ class FairQueue(LookAheadQueue):
     def add_rereads(self, start: int, keys: Sequence[bytes | None]) -> None:
         """Record the keys of the first events that `rereads_wanted` has just named."""
         short = _shortened(keys)
+        if start < self.visible.end:
+            short = [
+                key if at in self.visible else _NO_EVENT for at, key in enumerate(short, start)
+            ]
         if not self._unknown:
             for key in self._lines.refill(start, short, self._scanned, self._ahead):
                 self._offer(key)

@@ -22,6 +22,9 @@ The caller can `withhold` those for a while, and `resume` the leases that consum
 Leases end by the monotonic clock, and retries are due by the wall clock. A method that needs both
 takes an `Instant`. An argument named `now_ms` is the wall clock's time.
 
+Positions that a split has hidden are in no state. The queue passes over them by keeping spans
+(`visible.py`). Its methods take any ranges, and return exact ones unless they say otherwise.
+
 No call ends more than a few hundred leases. `expire` continues where it stopped, also with the leases
 of a consumer that is gone, and `next_event_ms` asks for that call at once.
 """
@@ -54,7 +57,7 @@ EXPIRE_STEP: Final = 4096
 
 
 class Grant(NamedTuple):
-    """A range of events just leased to a consumer, with their delivery attempt number."""
+    """A span of events just leased to a consumer, with their delivery attempt number."""
 
     start: int
     stop: int
@@ -103,6 +106,7 @@ class GroupQueue:
         "policy",
         "present",
         "suspects",
+        "visible",
         "withheld",
     )
 
@@ -120,12 +124,13 @@ class GroupQueue:
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
         #: Fresh and waiting events that are not delivered, because a consumer may still hold them
-        #: from before a restart. Callers must not modify it.
+        #: from before a restart. These are spans. Callers must not modify it.
         self.withheld = NO_RUNS
+        self.visible = visible = cursor.visible
         self._cursor = cursor
         # Where the search for fresh events starts. Invariant: the fresh events are exactly the
         # positions at or above this that are not in `_ahead`.
-        self._fresh = cursor.low
+        self._fresh = visible.first(cursor.low)
         # The positions at or above `_fresh` that are not fresh. They are settled, acked or
         # withheld, or were delivered before a restart or before `_fresh` moved back.
         self._ahead = cursor.above()
@@ -140,7 +145,7 @@ class GroupQueue:
         self._unparked = NO_RUNS
         #: The events that are set aside. The invariant for `_parked` holds for these too.
         self._aside = NO_RUNS
-        self._leases = LeaseTable()
+        self._leases = LeaseTable(visible)
         # Consumers that are gone, and whose leases have not all been ended yet. Nothing is
         # delivered meanwhile, so that their events keep their order.
         self._departures: dict[int, _Departure] = {}
@@ -152,7 +157,10 @@ class GroupQueue:
             is_settled = self._ahead.holds(positions)
             for position in positions[is_settled].tolist():
                 self._retries.drop(position, position + 1)
-            self._ahead.add_many(positions[~is_settled])
+            positions = positions[~is_settled]
+            self._ahead.add_many(positions[positions >= visible.end])
+            for position in positions[positions < visible.end].tolist():
+                self._ahead.add(*visible.span(position, position + 1))
 
     @property
     def cursor(self) -> Cursor:
@@ -171,6 +179,12 @@ class GroupQueue:
     def leased(self) -> int:
         """The number of events that are leased to consumers and await an ack."""
         return self._leases.count
+
+    @property
+    def maybe_leased(self) -> int:
+        """The number of events that are leased or withheld."""
+        withheld = self.visible.total(self.withheld) if self.visible.end else self.withheld.count
+        return self._leases.count + withheld
 
     @property
     def retrying(self) -> int:
@@ -214,6 +228,11 @@ class GroupQueue:
 
     def untouched(self, start: int, stop: int) -> list[Run]:
         """Return the events numbered `[start, stop)` that wait for their first delivery."""
+        spans = self._untouched_spans(start, stop)
+        return self.visible.exact(spans) if start < self.visible.end else spans
+
+    def _untouched_spans(self, start: int, stop: int) -> list[Run]:
+        start, stop = self.visible.span(start, stop)
         fresh = self._ahead.gaps(max(start, self._fresh), stop)
         if self.withheld.count:
             return sorted([*fresh, *self._withheld_fresh(start, stop)])
@@ -251,7 +270,7 @@ class GroupQueue:
         Call this before any other use of the queue.
         """
         self.withheld = RunSet()
-        for fresh in [part for run in positions for part in self.untouched(*run)]:
+        for fresh in [part for run in positions for part in self._untouched_spans(*run)]:
             self._reserve(*fresh)
             self.withheld.add(*fresh)
         if self._retries.count:
@@ -295,7 +314,7 @@ class GroupQueue:
         buffered: bool = False,
         lease_ms: int = 0,
     ) -> list[Grant]:
-        """Lease up to `limit` events to a consumer, and return the ranges to deliver.
+        """Lease up to `limit` events to a consumer, and return the spans to deliver.
 
         Due retries come first, then events never delivered, each in firing order. Only events
         numbered below `end` are considered. With `buffered`, the events do not count as started
@@ -316,7 +335,11 @@ class GroupQueue:
             ):
                 self._leases.grant(start, stop, lease)
                 grants.append(Grant(start, stop, lease.attempt))
-        for start, stop in self._take_fresh(limit, fresh_end):
+        fresh = self._take_fresh(limit, fresh_end)
+        # The caller divides grants by their suspicion levels, which must leave no part empty.
+        for start, stop in (
+            self.visible.exact(fresh) if self.visible.end and self.suspects else fresh
+        ):
             self._leases.grant(start, stop, Lease(member, 1, deadline_ms, 0, stage))
             grants.append(Grant(start, stop, 1))
         return grants
@@ -327,12 +350,13 @@ class GroupQueue:
         The first `sent` events keep their leases. The others return to the front of the queue with
         unchanged attempt numbers.
         """
-        unsent = sum(grant.stop - grant.start for grant in grants) - sent
-        for grant in reversed(grants):
-            start = max(grant.start, grant.stop - unsent)
-            unsent -= grant.stop - start
-            for piece in self._leases.settle(start, grant.stop):
-                self._requeue_same_attempt(piece, now_ms)
+        unsent = self.visible.total(grants) - sent
+        for start, stop, _ in reversed(grants):
+            size = self.visible.count(start, stop)
+            kept = max(0, size - unsent)
+            unsent -= size - kept
+            for span in self._leases.settle_spans(self.visible.after(start, kept), stop):
+                self._requeue_unsent(span, now_ms)
 
     untake = undo_take  # Former name, kept for compatibility.
 
@@ -344,15 +368,17 @@ class GroupQueue:
         the ack, matters only to a `KeyedQueue`.
 
         Returns:
-            The newly acked ranges. The caller makes these acks durable, then calls `commit`.
+            The newly acked spans. The caller makes these acks durable, then calls `commit`.
         """
-        ended = self._leases.settle(start, stop)
+        if start < self.visible.end:
+            start, stop = self.visible.span(start, stop)
+        ended = self._leases.settle_spans(start, stop)
         if len(ended) == 1 and ended[0][:2] == (start, stop):
             # Fast path: one lease covered the whole range, so no other state needs updating.
             return self._acked.add(start, stop)
         acked: list[Run] = []
         for run in self._delivered(start, stop, end):
-            for unsettled in self._cursor.unsettled(*run):
+            for unsettled in self._cursor.unsettled_spans(*run):
                 acked += self._acked.add(*unsettled)
         if self._parked and (
             found := [part for run in acked for part in self._parked.overlaps(*run)]
@@ -366,11 +392,13 @@ class GroupQueue:
 
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
+        self._cursor.settle(start, stop)
+        if start < self.visible.end:
+            start, stop = self.visible.span(start, stop)
         if (acked := self._acked.remove(start, stop)) != [(start, stop)]:
             for run in RunSet(acked).gaps(start, stop):
                 self._forget(*run)
                 self._reserve(*run)
-        self._cursor.settle(start, stop)
         self.suspects.clear(start, stop)
 
     def set_aside(self, start: int, stop: int) -> None:
@@ -380,9 +408,10 @@ class GroupQueue:
         other event, and are not counted as lag. The caller later acks them, or calls `revive`.
         """
         self._aside = self._aside or RunSet()
-        for run in self.ack(start, stop, stop):
-            self._acked.remove(*run)
-            self._aside.add(*run)
+        for span in self.ack(start, stop, stop):
+            self._acked.remove(*span)
+            for run in self.visible.runs(*span):
+                self._aside.add(*run)
 
     def revive(self, saved: RetryTable, now_ms: int) -> None:
         """Make all events that were set aside deliverable again.
@@ -595,7 +624,9 @@ class GroupQueue:
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
         """Return the first `limit` fresh events below `end`, and move `_fresh` past them."""
-        if not self._ahead.count and (stop := min(end, self._fresh + limit)) > self._fresh:
+        visible = self.visible
+        is_plain = not self._ahead.count and self._fresh >= visible.end
+        if is_plain and (stop := min(end, self._fresh + limit)) > self._fresh:
             start, self._fresh = self._fresh, stop
             return [(start, stop)]
         taken = []
@@ -604,8 +635,9 @@ class GroupQueue:
             and self._fresh < end
             and (gap := self._ahead.next_gap(self._fresh, end)) is not None
         ):
-            start, stop = gap[0], min(gap[1], gap[0] + limit)
-            limit -= stop - start
+            start = gap[0]
+            stop = min(visible.first(gap[1]), visible.after(start, limit))
+            limit -= visible.count(start, stop)
             taken.append((start, stop))
             self._ahead.remove(self._fresh, stop)
             self._fresh = stop
@@ -613,7 +645,7 @@ class GroupQueue:
 
     def _delivered(self, start: int, stop: int, end: int) -> list[Run]:
         """Return which of the events numbered `[start, stop)` may have reached a consumer."""
-        known = max(self._fresh, self._returned_end, end)
+        known = self.visible.first(max(self._fresh, self._returned_end, end))
         if stop <= known:
             return [(start, stop)]
         runs = self._ahead.overlaps(max(start, known), stop)
@@ -621,7 +653,8 @@ class GroupQueue:
 
     def _forget(self, start: int, stop: int) -> None:
         """Stop tracking the events numbered `[start, stop)` as leased, retrying or failed."""
-        self._leases.settle(start, stop)
+        start, stop = self.visible.span(start, stop)
+        self._leases.settle_spans(start, stop)
         if self._retries.count:
             self._retries.drop(start, stop)
         if self._parked:
@@ -635,11 +668,14 @@ class GroupQueue:
         """Return the withheld events in `[start, stop)` that have no retry."""
         retries = RunSet()
         retries.add_many(self.next_retries(start, stop - start)["position"].copy())
-        return [gap for run in self.withheld.overlaps(start, stop) for gap in retries.gaps(*run)]
+        gaps = [gap for run in self.withheld.overlaps(start, stop) for gap in retries.gaps(*run)]
+        return self.visible.spans(gaps)
 
     def _reserve(self, start: int, stop: int) -> None:
         """Exclude the events numbered `[start, stop)` from those awaiting a first delivery."""
-        if stop > self._fresh:
+        if start < self.visible.end:
+            start, stop = self.visible.span(start, stop)
+        if stop > self._fresh and stop > start:
             self._ahead.add(max(start, self._fresh), stop)
 
     def _depart(self, member: int, now_ms: int, unit: float) -> tuple[list[Piece], list[Failure]]:
@@ -684,6 +720,11 @@ class GroupQueue:
             self._returned_end = max(self._returned_end, piece[1])
             self._requeue_same_attempt(piece, now_ms)
 
+    def _requeue_unsent(self, span: Piece, now_ms: int) -> None:
+        """Return the events of a lease on a span that were never sent."""
+        for piece in [span] if span[2].attempt == 1 else self._leases.exact([span]):
+            self._requeue_same_attempt(piece, now_ms)
+
     def _requeue_same_attempt(self, piece: Piece, now_ms: int) -> None:
         """Return an ended lease's events to the queue as if they had not been taken."""
         start, stop, lease = piece
@@ -694,6 +735,7 @@ class GroupQueue:
 
     def _unreserve(self, start: int, stop: int) -> None:
         """Make the events numbered `[start, stop)` await a first delivery again."""
+        start, stop = self.visible.span(start, stop)
         if stop < self._fresh:  # The positions in between are not fresh.
             self._ahead.add(stop, self._fresh)
         self._ahead.remove(start, stop)

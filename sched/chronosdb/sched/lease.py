@@ -1,7 +1,8 @@
 """Leases, which record the consumer, attempt number and ack deadline of each event in flight.
 
 Events are identified by *position*, their number in firing order. One entry covers a whole batch of
-consecutive events, until part of the batch is acked.
+consecutive events, until part of the batch is acked. Entries are spans (`visible.py`), but methods
+take any ranges, and return exact ones unless they say otherwise.
 
 Leases are also indexed by deadline. To keep acks cheap, an ack only lowers a counter in that index.
 The expired leases are looked up once, when the deadline passes. All times here are on the monotonic
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from chronosdb.sched.heap import LazyHeap
 from chronosdb.sched.runs import RunMap, RunSet
+from chronosdb.sched.visible import ALL_VISIBLE, Visible
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -79,14 +81,16 @@ class LeaseTable:
         "_granted",
         "_in_flight",
         "_leases",
+        "_visible",
         "count",
         "on_end",
         "on_member_freed",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, visible: Visible = ALL_VISIBLE) -> None:
+        self._visible = visible
         #: Both are called whenever a lease ends: first `on_member_freed` with its member, and then
-        #: `on_end` with its range. In that order, other partitions that wait for the member get
+        #: `on_end` with its span. In that order, other partitions that wait for the member get
         #: their turns before this one.
         self.on_member_freed: Callable[[int], None] | None = None
         self.on_end: Callable[[int, int], None] | None = None
@@ -112,9 +116,13 @@ class LeaseTable:
 
         None of these events may be leased already.
         """
+        size = stop - start
+        if start < self._visible.end:
+            start, stop = self._visible.span(start, stop)
+            size = self._visible.count(start, stop)
         self._leases.put(start, stop, lease)
-        held = self._in_flight[lease.member] = self._in_flight.get(lease.member, 0) + stop - start
-        self.count += stop - start
+        held = self._in_flight[lease.member] = self._in_flight.get(lease.member, 0) + size
+        self.count += size
         granted = self._granted.setdefault(lease.member, [])
         granted.append((start, stop))
         if len(granted) > 4 * held + _STALE_RUNS:
@@ -123,15 +131,28 @@ class LeaseTable:
         if deadline is None:
             deadline = self._deadlines[lease.deadline_ms] = _Deadline()
             self._earliest.add(lease.deadline_ms)
-        deadline.positions += stop - start
+        deadline.positions += size
         deadline.runs.append((start, stop))
 
     def settle(self, start: int, stop: int) -> list[Piece]:
         """End and return all leases on the events numbered `[start, stop)`, whoever holds them."""
+        return self.exact(self.settle_spans(start, stop))
+
+    def settle_spans(self, start: int, stop: int) -> list[Piece]:
+        """Like `settle`, but return spans."""
+        if start < self._visible.end:
+            start, stop = self._visible.span(start, stop)
         ended = self._leases.cut(start, stop)
         for piece in ended:
             self._uncount(*piece)
         return ended
+
+    def exact(self, spans: list[Piece]) -> list[Piece]:
+        """Split leases on spans into leases on exact runs."""
+        if not self._visible.end:
+            return spans
+        runs = self._visible.runs
+        return [(*run, lease) for start, stop, lease in spans for run in runs(start, stop)]
 
     def revoke(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
         """Take back a consumer's leases on the events numbered `[start, stop)`, and return them.
@@ -141,7 +162,7 @@ class LeaseTable:
         held = self._held(start, stop, member, attempt)
         for piece in held:
             self._end(piece)
-        return held
+        return self.exact(held)
 
     def release(self, member: int, start: int = 0, limit: int = sys.maxsize) -> list[Piece]:
         """End and return a member's first `limit` leases from the event numbered `start` on."""
@@ -154,7 +175,7 @@ class LeaseTable:
         ended = self._leases.extract(start, limit, lambda lease: lease.member == member)
         for piece in ended:
             self._uncount(*piece)
-        return ended
+        return self.exact(ended)
 
     def expired(self, now_ms: int, limit: int = sys.maxsize) -> list[Piece]:
         """End the leases whose deadline is at or before `now_ms`, up to about `limit` events."""
@@ -171,7 +192,7 @@ class LeaseTable:
                     self._end(piece)
                     ended.append(piece)
                     limit -= _LEASE_COST + piece[1] - piece[0]
-        return sorted(ended, key=itemgetter(0)) if ended else ended
+        return self.exact(sorted(ended, key=itemgetter(0))) if ended else ended
 
     def extend(
         self,
@@ -194,7 +215,7 @@ class LeaseTable:
         held = self._held(start, stop, member, attempt)
         for piece in held:
             self._advance(piece, deadline_ms, Stage.STARTED if started else piece[2].stage)
-        return sum(piece[1] - piece[0] for piece in held)
+        return sum(self._visible.count(start, stop) for start, stop, _ in held)
 
     def claim(
         self, start: int, stop: int, member: int, attempt: int, deadline_ms: int
@@ -204,7 +225,7 @@ class LeaseTable:
         buffered = [piece for piece in held if piece[2].stage is Stage.BUFFERED]
         for piece in buffered:
             self._advance(piece, deadline_ms, Stage.CLAIMED)
-        return [piece[:2] for piece in buffered]
+        return [piece[:2] for piece in self.exact(buffered)]
 
     def postpone(self, deadline_ms: int) -> None:
         """Let no lease end before `deadline_ms`."""
@@ -213,15 +234,21 @@ class LeaseTable:
 
     def holder(self, position: int) -> Lease | None:
         """Return the lease on the event numbered `position`, or None if no consumer holds it."""
-        return self._leases.get(position)
+        return self._leases.get(position) if position in self._visible else None
 
     def overlaps(self, start: int, stop: int) -> list[Piece]:
         """Return the leases on the events numbered `[start, stop)`."""
+        if start < self._visible.end:
+            return self.exact(self._leases.overlaps(*self._visible.span(start, stop)))
         return self._leases.overlaps(start, stop)
 
     def following(self, start: int, limit: int) -> list[Piece]:
         """Return the first `limit` leases from the event numbered `start` on."""
-        return self._leases.following(start, limit)
+        pieces: list[Piece] = []
+        for span in self._leases.following(self._visible.first(start), limit):
+            if len(pieces) < limit:
+                pieces += self.exact([span])
+        return pieces[:limit]
 
     def next_deadline_ms(self) -> int | None:
         """Return the earliest lease deadline, if any."""
@@ -241,7 +268,9 @@ class LeaseTable:
         self._granted[member] = [piece[:2] for piece in pieces if piece[2].member == member]
 
     def _held(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
-        """Return the leases in `[start, stop)` that `member` holds for this attempt."""
+        """Return the leases in `[start, stop)` that `member` holds for this attempt, as spans."""
+        if start < self._visible.end:
+            start, stop = self._visible.span(start, stop)
         return [
             piece
             for piece in self._leases.overlaps(start, stop)
@@ -268,15 +297,16 @@ class LeaseTable:
 
     def _uncount(self, start: int, stop: int, lease: Lease, *, has_ended: bool = True) -> None:
         """Update the counts and the deadline index for a lease that was cut out of `_leases`."""
-        left = self._in_flight[lease.member] - (stop - start)
-        self.count -= stop - start
+        size = self._visible.count(start, stop) if start < self._visible.end else stop - start
+        left = self._in_flight[lease.member] - size
+        self.count -= size
         if left:
             self._in_flight[lease.member] = left
         else:
             del self._in_flight[lease.member]
             del self._granted[lease.member]
         deadline = self._deadlines[lease.deadline_ms]
-        deadline.positions -= stop - start
+        deadline.positions -= size
         if not deadline.positions:
             del self._deadlines[lease.deadline_ms]
             self._earliest.discard(lease.deadline_ms)

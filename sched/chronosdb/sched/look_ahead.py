@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
+    from chronosdb.sched.lease import Piece
     from chronosdb.sched.retry import RetryPolicy
     from chronosdb.sched.retry_table import Retry, RetryTable
     from chronosdb.sched.runs import Run
@@ -58,9 +59,12 @@ class LookAheadQueue(GroupQueue, ABC):
         return (start, min(end, start + min(room, READ_STEP))) if start < end else None
 
     def add_keys(self, start: int, keys: Sequence[bytes | None]) -> None:
-        """Record the keys of consecutive events, the first of which is numbered `start`."""
-        self._scanned = start + len(keys)
-        for first, last in self._cursor.unsettled(start, self._scanned):
+        """Record the keys of consecutive events, the first of which is numbered `start`.
+
+        The entries of hidden positions are ignored.
+        """
+        self._scanned = self.visible.first(start + len(keys))
+        for first, last in self._cursor.unsettled(start, start + len(keys)):
             self._add_run(first, keys[first - start : last - start])
 
     def add_expiries(self, expiries: Mapping[int, int]) -> None:
@@ -70,6 +74,10 @@ class LookAheadQueue(GroupQueue, ABC):
         """Make the events that were set aside deliverable again, which needs all keys read anew."""
         self._read_anew()
         super().revive(saved, now_ms)
+
+    def _requeue_unsent(self, span: Piece, now_ms: int) -> None:
+        for piece in self._leases.exact([span]):
+            self._requeue_same_attempt(piece, now_ms)
 
     def _read_anew(self) -> None:
         """Forget the keys of the waiting events, so that they are read again from the cursor on."""

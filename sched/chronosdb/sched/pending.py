@@ -128,6 +128,16 @@ class PendingSet:
             return None
         return np.isin(offsets, _offsets_of(found))
 
+    def first_from(self, start: int) -> int:
+        """Return the first offset from `start` on. There must be one."""
+        first: int = self._bitmap.next_set_bit(start)
+        return first
+
+    def nth(self, n: int) -> int:
+        """Return the offset that has `n` lower ones. There must be one."""
+        offset: int = self._bitmap[n]
+        return offset
+
     def following(self, start: int, count: int) -> list[int]:
         """Return the first `count` offsets from `start` on."""
         return list(islice(self._bitmap.iter_equal_or_larger(start), count))
@@ -147,7 +157,7 @@ class PendingSet:
 
     def count_between(self, start: int, stop: int) -> int:
         """Count the offsets in `[start, stop)`."""
-        return self.count_below(stop) - self.count_below(start)
+        return int(self._bitmap.range_cardinality(start, stop))
 
     def to_array(self) -> NDArray[np.int64]:
         """Return the offsets in ascending order."""

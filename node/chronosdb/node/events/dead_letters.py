@@ -206,6 +206,7 @@ async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLette
     frames = deliveries(
         Loaded(due, [Slice(page, 0, page.batch.count) for page in pages]),
         grants,
+        leader.events.visible,
         subscription=0,
         partition=leader.id.partition,
         sent_ms=0,

@@ -71,7 +71,7 @@ async def _unfinished(leader: Partition, offset: int, position: int) -> Unfinish
     is_open = any(list(cursor.unsettled(position, position + 1)) for cursor in cursors)
     if (cursors and not is_open) or position in leader.outcomes.withdrawn:
         return None
-    if position in leader.history().state.moved.positions:
+    if position not in leader.events.visible:
         return None
     stored, row, _ = await leader.events.one(offset)
     expires_ms = stored.batch.expires(row)

@@ -93,8 +93,8 @@ class LocalGroups:
             end = partition.end_position
             position = partition.start_position(to)
             old = position if at is None else at.low
-            moved = partition.history().state.moved.positions.count_between(position, end)
-            move = GroupMove(partition.id.partition, old, position, end - position - moved)
+            lag = partition.events.visible.count(position, end)
+            move = GroupMove(partition.id.partition, old, position, lag)
             moves.append((partition, move))
         return moves
 
@@ -136,7 +136,7 @@ def _progress(partitions: Sequence[Partition], name: str) -> list[tuple[Partitio
 def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
     lag_ms = 0
     if at.lag:
-        [due_ms] = partition.events.reader().fired([(at.low, at.low + 1)]).due_ms.tolist()
+        [due_ms] = partition.events.reader().fired([(at.oldest, at.oldest + 1)]).due_ms.tolist()
         lag_ms = max(0, now_ms - due_ms)
     return GroupPartition(
         partition.id.partition,

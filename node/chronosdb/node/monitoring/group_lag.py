@@ -75,7 +75,7 @@ async def _oldest_due_ms(partition: Partition, groups: Sequence[str]) -> dict[st
     """Return when each group's first unsettled event was due; infinity if it has none."""
     found = dict.fromkeys(groups, float("inf"))
     lows = {
-        group: progress.low
+        group: progress.oldest
         for group in groups
         if (progress := partition.deliveries.progress(group)) and progress.lag
     }

@@ -9,6 +9,7 @@ import struct
 from array import array
 from collections.abc import Iterable
 from itertools import chain
+from operator import ge
 
 from chronosdb.sched import ATTEMPTS_MAX, RunSet
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
@@ -34,7 +35,7 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     if len(flat) == 2 and 0 <= flat[0] < flat[1]:
         return [(flat[0], flat[1])]
     runs = list(zip(flat[0::2], flat[1::2], strict=True))
-    if any(not 0 <= start < stop for start, stop in runs):
+    if min(flat, default=0) < 0 or any(map(ge, flat[0::2], flat[1::2])):
         raise ProtocolError("a range of delivery positions must not be empty or negative")
     # Merge unsorted ranges, because repeated ones would multiply the work. `iter` is needed because
     # `list` would otherwise reserve room for every integer in the set.

@@ -37,7 +37,8 @@ class ReplayReader:
         self._state = history.state
         self._key = key
         self._offsets = np.empty(0, np.int64)
-        #: The wanted offsets before this index have been read.
+        #: The indices of those that a split has not hidden. The first `_next` have been read.
+        self._own = np.empty(0, np.int64)
         self._next = 0
         self._ready: deque[Selection] = deque()
         #: How many events of the first selection were returned already.
@@ -47,12 +48,13 @@ class ReplayReader:
         """Set the offsets to read next. All events requested earlier must have been returned."""
         assert not self._ready
         self._offsets = offsets
+        self._own = np.flatnonzero(~self._state.moved.offsets.mask(offsets))
         self._next = 0
 
     @property
     def is_done(self) -> bool:
         """Whether all wanted events have been returned."""
-        return not self._ready and self._next == len(self._offsets)
+        return not self._ready and self._next == len(self._own)
 
     @property
     def nbytes(self) -> int:
@@ -92,7 +94,7 @@ class ReplayReader:
         if self.is_done:  # The last events were erased.
             return
         nbytes = _FRUGAL_BYTES if frugal else READ_BYTES
-        offsets = self._offsets[self._next :]
+        offsets = self._offsets[self._own[self._next :]]
         start_lsn = self._state.index.log.start_lsn
         try:
             pages = await self._events.pages(offsets, nbytes, self._reader)
@@ -105,7 +107,7 @@ class ReplayReader:
         if frugal:
             self._reader = self._events.reader()
         for page in pages:
-            chosen = np.arange(self._next, self._next + page.batch.count)
+            chosen = self._own[self._next : self._next + page.batch.count]
             self._next += page.batch.count
             if self._key is None:
                 self._ready.append(Selection(chosen, page))

@@ -10,8 +10,10 @@ from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from chronosdb.node.api.operation import client_error
+from chronosdb.node.partition.index.lookup import EVENTS_MAX
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Slice, fire_times, first_since
 from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.raft import TopicInfo
@@ -39,7 +41,7 @@ class FiredEvents(NamedTuple):
     """The events at consecutive positions from `start`, except those that no reader may see."""
 
     start: int
-    #: The due times by distance from `start`. Only compacted positions are missing.
+    #: The due times by distance from `start`. Only compacted and hidden positions are missing.
     due_ms: list[int] | dict[int, int]
     #: Runs of events: the first one's distance from `start`, a batch, and its rows.
     runs: list[tuple[int, EventBatch, range]]
@@ -122,6 +124,8 @@ class FiredLog:
         try:
             if position < partition.kept.end:
                 return await self._read_compacted(position, nbytes, visible)
+            if position < partition.events.visible.end:
+                return await self._read_divided(position, nbytes, visible)
             due, slices = await self._read(position, nbytes)
             pieces = visible.pieces(slices)
             runs = [(at, s.stored.batch, range(s.start, s.stop)) for at, s in pieces]
@@ -155,6 +159,24 @@ class FiredLog:
         due, pages = await events.at_positions([(position, end)], nbytes, skip_lost=True)
         return due, [Slice(page, 0, page.batch.count) for page in pages]
 
+    async def _read_divided(self, position: int, nbytes: int, visible: GroupFilter) -> FiredEvents:
+        """Read events from before a split, among which are positions that it has hidden."""
+        events = self._partition.events
+        own = events.visible
+        stop = min(
+            own.after(position, EVENTS_MAX), self._partition.end_position, position + _SPAN_MAX
+        )
+        places = (own.positions(position, stop) - position).tolist()
+        if not places:
+            return FiredEvents(position, {}, [], stop - position)
+        wanted = [(position + places[0], stop)]
+        due, pages = await events.at_positions(wanted, nbytes, skip_lost=True, only=own)
+        runs = _single_rows(places, pages, visible)
+        span = places[visible.done] if visible.done < len(places) else stop - position
+        times = await self._fire_times(position, span) if self.uses_fire_time else ()
+        due_ms = dict(zip(places, due.due_ms.tolist(), strict=False))
+        return FiredEvents(position, due_ms, runs, span, times)
+
     async def _read_compacted(
         self, position: int, nbytes: int, visible: GroupFilter
     ) -> FiredEvents:
@@ -169,11 +191,7 @@ class FiredLog:
         if len(rows.offsets):
             pages = await events.pages(rows.offsets, nbytes, events.reader(skip_lost=True))
         places = (rows.positions - position).tolist()
-        runs = [
-            (places[at + i - piece.start], piece.stored.batch, range(i, i + 1))
-            for at, piece in visible.pieces(Slice(page, 0, page.batch.count) for page in pages)
-            for i in range(piece.start, piece.stop)
-        ]
+        runs = _single_rows(places, pages, visible)
         span = places[visible.done] if visible.done < len(places) else stop - position
         times: list[tuple[int, int]] = []
         if self.uses_fire_time:
@@ -197,3 +215,14 @@ class FiredLog:
             return end if record is None else record.position
 
         return min(max(start, await self._partition.events.in_thread(find)), end)
+
+
+def _single_rows(
+    places: Sequence[int], pages: Sequence[Page], visible: GroupFilter
+) -> list[tuple[int, EventBatch, range]]:
+    """Return a run for each event that passes the filter, given the places of all in `pages`."""
+    return [
+        (places[at + i - piece.start], piece.stored.batch, range(i, i + 1))
+        for at, piece in visible.pieces(Slice(page, 0, page.batch.count) for page in pages)
+        for i in range(piece.start, piece.stop)
+    ]

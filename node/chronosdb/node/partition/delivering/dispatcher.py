@@ -77,6 +77,8 @@ class Progress:
     #: Failed, and waiting for the next attempt.
     retrying: int
     since_ms: int
+    #: The first unsettled position. It is above `low` if a split has hidden that one.
+    oldest: int
     #: Out of attempts, and not in the dead-letter topic yet.
     dead_letters: int = 0
     #: Whether deliveries are paused because too many retries, dead letters or keyed events wait.
@@ -253,6 +255,7 @@ class Dispatcher:
             # the previous leader may still have had them.
             if saved.cursor.low < (first := self._state.first_position):
                 group.skip([(0, first)], SettleReason.PURGED)
+            group.pass_hidden()
             self.on_open(group)
         else:
             group.set_policy(policy)
@@ -334,16 +337,24 @@ class Dispatcher:
             if cursor.low < (first := self._state.first_position):  # Those events are deleted.
                 cursor = cursor.copy()
                 cursor.settle(cursor.low, first)
-            lag = cursor.lag(end) - self._state.moved.count_unsettled(cursor)
-            return Progress(cursor.low, end, lag, 0, len(saved.retries), since_ms)
+            return Progress(
+                cursor.low,
+                end,
+                cursor.lag(end),
+                0,
+                len(saved.retries),
+                since_ms,
+                cursor.next_unsettled(0),
+            )
         queue = group.queue
         return Progress(
             cursor.low,
             end,
-            queue.lag(end) - self._state.moved.count_unsettled(queue.cursor),
+            queue.lag(end),
             queue.leased,
             queue.retrying,
             since_ms,
+            cursor.next_unsettled(0),
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),

@@ -81,7 +81,7 @@ class Gate:
     def detach(self, queue: GroupQueue, *, moves: bool = False) -> None:
         """Forget a queue. If it `moves` to another leader, its leases count a little longer."""
         if moves and queue in self._holders:
-            self._moved += queue.leased + queue.withheld.count
+            self._moved += queue.maybe_leased
             self._moved_until_s = trio.current_time() + _MOVE_S
         self._holders.pop(queue, None)
         self._waiting.pop(queue, None)
@@ -153,7 +153,7 @@ class Gate:
         """
         if self.limits.concurrency is None:
             return 0
-        counts = [(queue, queue.leased + queue.withheld.count) for queue in self._holders]
+        counts = [(queue, queue.maybe_leased) for queue in self._holders]
         self._holders = {queue: None for queue, count in counts if count}
         if self._moved and trio.current_time() >= self._moved_until_s:
             self._moved = 0

@@ -575,6 +575,13 @@ class Group:
             with suppress(Overloaded, NotLeader):
                 self._settle(new, reason, ignore)
 
+    def pass_hidden(self) -> None:
+        """Move the cursor off a hidden position. Only acks would, and there may be none to come."""
+        low = self.queue.cursor.low
+        if low not in self.queue.visible:
+            with suppress(Overloaded, NotLeader):
+                self._settle([(low, self.queue.visible.first(low))], SettleReason.MOVED, ignore)
+
     def nack(
         self,
         member: Member,
@@ -650,8 +657,8 @@ class Group:
                 f"partition {self.host.partition} has moved to another member of {self.name!r}"
             )
         held = [
-            self.queue.extend(*run, member.id, attempt, deadline_ms, started=started)
-            for run in runs
+            self.queue.extend(*span, member.id, attempt, deadline_ms, started=started)
+            for span in self.queue.visible.spans(runs)
         ]
         if not any(held) and not self._was_erased(runs):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
@@ -695,7 +702,8 @@ class Group:
         may_unpause = self.queue.is_full or self.former or self.gate is not None
         acked: list[Run] = []
         # Copy the runs first, because they may be a view of the queue that we change.
-        for start, stop in list(iter(runs)):
+        visible = self.queue.visible
+        for start, stop in visible.spans(runs) if visible.end else list(iter(runs)):
             if start < fired:
                 acked += self.queue.ack(start, min(stop, fired), end, member)
         if may_unpause:

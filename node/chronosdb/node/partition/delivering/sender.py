@@ -21,6 +21,7 @@ from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
 from chronosdb.node.partition.stored.delivery import deliveries, positions_of
+from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import GroupFilter
@@ -85,6 +86,7 @@ class Sender:
         group. Return True if sending stopped early to give other groups a turn.
         """
         end = self._ready_end(group)
+        visible = group.queue.visible
         taken = 0
         step = _STEP if group.pool.sole is None else _SOLE_STEP
         # Call `has_work` even during a sweep. It marks due retries as seen; otherwise their timer
@@ -104,13 +106,14 @@ class Sender:
             if not (grants := group.lease(member, limit, end, now, lease_ms)):
                 taken += _SLICE_COST
                 continue
-            upto = sum([stop - start for start, stop, _ in grants])
+            upto = sum([visible.count(start, stop) for start, stop, _ in grants])
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now.wall_ms)
                 return False
             frames = deliveries(
                 loaded,
                 grants,
+                visible,
                 subscription=member.subscription,
                 partition=group.host.partition,
                 sent_ms=now.wall_ms,
@@ -136,7 +139,7 @@ class Sender:
                 upto = handled
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
-                self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
+                self._pass_over(group, positions_of(grants, visible)[:upto], expiry, limit, end)
             group.count_slots(member)
             self._read_more_keys(group)
         group.reader.release()
@@ -189,14 +192,15 @@ class Sender:
         return min(end, group.gapless)
 
     def _pass_over(
-        self, group: Group, positions: Sequence[int], filtered: GroupFilter, limit: int, end: int
+        self, group: Group, leased: Int64s, filtered: GroupFilter, limit: int, end: int
     ) -> None:
-        """Skip the undeliverable events among `positions`, which were just leased.
+        """Skip the undeliverable events among the positions that were just `leased`.
 
         `filtered` has their indices, and `limit` is the most events that could be leased. A rate or
         a member's credit can keep each batch small, but must not slow the skipping of a large
         expired backlog. So after `_SWEEP_AFTER` small batches, this starts a sweep.
         """
+        positions = leased.tolist()
         if (limit if group.limiter is None else len(positions)) < _STEP:
             group.passed += 1
         # A skipped event normally costs its key no turn. It does when a sweep is about to start, so
@@ -209,7 +213,8 @@ class Sender:
             group.passed = 0
             group.is_sweeping = True
             start = positions[-1] + 1
-            self._spawn(partial(self._sweep, group, start, min(end, start + _SWEEP_EVENTS)))
+            stop = min(end, group.queue.visible.after(start, _SWEEP_EVENTS))
+            self._spawn(partial(self._sweep, group, start, stop))
 
     async def _sweep(self, group: Group, start: int, stop: int) -> None:
         """Read the waiting events in `[start, stop)` together, and skip the undeliverable ones.
@@ -231,15 +236,10 @@ class Sender:
         group.is_sweeping = False
 
     def _skip(self, group: Group, positions: Sequence[int], filtered: GroupFilter) -> None:
-        """End, without delivering them, the events that expired, moved or target another group."""
+        """End, without delivering them, the events that have expired or target another group."""
 
         def runs(indices: list[int]) -> RunSet:
             return RunSet((positions[i], positions[i] + 1) for i in indices if i < len(positions))
 
         self.expirer.end(group, runs(filtered.expired), filtered.latest_ms)
-        skipped = filtered.skipped
-        if moved := self._state.moved.positions:
-            away = {i for i in skipped if i < len(positions) and positions[i] in moved}
-            group.skip(runs(sorted(away)), SettleReason.MOVED)
-            skipped = [i for i in skipped if i not in away]
-        group.skip(runs(skipped), SettleReason.PURGED)
+        group.skip(runs(filtered.skipped), SettleReason.PURGED)

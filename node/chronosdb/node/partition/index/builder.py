@@ -38,7 +38,17 @@ _IN_ORDER: Final = 256
 class Builder:
     """Builds one index file. All methods do blocking I/O."""
 
-    def __init__(self, log: Log, plan: Plan, *, may_copy: bool, offset_ms: int = 0) -> None:
+    def __init__(
+        self,
+        log: Log,
+        plan: Plan,
+        *,
+        may_copy: bool,
+        offset_ms: int = 0,
+        hidden: PendingSet | None = None,
+    ) -> None:
+        self._hidden = hidden
+        self._is_sparse = False
         #: How far log time is ahead of the clock.
         self._offset_ms = offset_ms
         self._log = log
@@ -138,10 +148,13 @@ class Builder:
         ends = sizes.cumsum()
         shifts = np.array(end_lsns) - ends[np.cumsum(counts) - 1]
         named["body_at"] = ends - sizes + shifts.repeat(counts)
-        named["body_crc"] = crc32c_each(rows.bodies.tolist())
         named["sort_ms"], named["offset"] = due
+        if self._hidden and (is_hidden := self._hidden.mask(due.offsets)).any():
+            self._is_sparse = True
+            rows = rows.take(np.flatnonzero(~is_hidden))
+        fields(rows.entries)["body_crc"] = crc32c_each(rows.bodies.tolist())
         self._parts.append(rows)
-        self._events += due.size
+        self._events += len(rows.bodies)
         self._records += len(counts)
 
     def _write(self, file: File, rows: Rows, first_offset: int, last: Record) -> Iterator[None]:
@@ -155,7 +168,7 @@ class Builder:
         ranks[slots] = np.arange(len(order))
         copied = self._to_copy(rows, slots)
         carried = PendingSet()
-        carried.add_many(offsets[offsets < first_offset])
+        carried.add_many(offsets if self._is_sparse else offsets[offsets < first_offset])
         carried_raw = carried.to_bytes()
         moves = joined(self._moves)
         moves_raw = moves.due_ms.tobytes() + moves.offsets.tobytes()
@@ -175,6 +188,7 @@ class Builder:
             moves=moves.size,
             moves_crc=crc32c(moves_raw),
             copied_bytes=int((body_sizes(named) * copied)[order].sum()),
+            is_sparse=self._is_sparse,
         )
         file.pwrite([header.encode(), carried_raw, moves_raw, ranks.tobytes()], 0)
         position = flushed = header.bodies_at

@@ -18,7 +18,8 @@ import numpy as np
 
 from chronosdb.node.partition.index.index_file import Header, IndexFile, UnusableIndex
 from chronosdb.node.partition.stored.due import Int64s
-from chronosdb.wal import Log, OutOfRange, layout
+from chronosdb.sched import PendingSet
+from chronosdb.wal import Log, OutOfRange, SegmentInfo, layout
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +46,10 @@ class Plan(NamedTuple):
 class EventIndex:
     """The set of event index files of one partition replica."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, hidden: Callable[[], PendingSet] = PendingSet) -> None:
         self.log = log
+        #: Returns the offsets that a split has hidden, which new files leave out.
+        self.hidden = hidden
         self.file_bytes = min(_FILE_BYTES, log.options.segment_bytes)
         #: Invariant: in log order, disjoint, and only of records that are committed.
         self.files: tuple[IndexFile, ...] = ()
@@ -106,6 +109,17 @@ class EventIndex:
 
         Yield (file, array indices into `offsets`) pairs. The file is None for unindexed events.
         """
+        for file, indices in self._covering(offsets):
+            is_sparse = file is not None and file.header.is_sparse
+            held = file.carried.filter(offsets[indices]) if file and is_sparse else None
+            if held is None:
+                yield file, indices
+            else:  # An erasure also reads hidden events.
+                parts = (file, indices[held]), (None, indices[~held])
+                yield from (part for part in parts if len(part[1]))
+
+    def _covering(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
+        """Like `locate`, but include the hidden events that a file leaves out."""
         if len(offsets) <= _FEW and offsets.min() >= self.log.start_offset:
             yield from self._locate_few(offsets)
             return
@@ -126,7 +140,7 @@ class EventIndex:
                 yield holder, order[start:stop]
 
     def _locate_few(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
-        """Like `locate`, for a few events that were not carried. This does not visit every file."""
+        """Like `_covering`, for a few events that were not carried. This does not visit every file."""
         groups: dict[IndexFile | None, list[int]] = {}
         for i, offset in enumerate(offsets.tolist()):
             file = self.file_with(offset)
@@ -153,6 +167,11 @@ class EventIndex:
         self.files = tuple(file for file in self.files if file not in files)
         self._rejected.difference_update(files)
         return [file.path for file in files]
+
+    def remove_within(self, segment: SegmentInfo) -> list[str]:
+        """Stop using the files of a segment that is about to be replaced; return their paths."""
+        start, stop = segment.start.lsn, segment.end.lsn
+        return self.remove([file for file in self.files if start <= file.header.start_lsn < stop])
 
     def remove_unusable(self) -> list[str]:
         """Remove the files that were rejected or whose segment is deleted; return their paths."""

@@ -38,12 +38,17 @@ from chronosdb.wal.record import HEADER_BYTES as RECORD_HEADER_BYTES
 
 #: Files of another version are deleted and built again.
 _MAGIC: Final = b"CHREVX01"
+_SPARSE_MAGIC: Final = b"CHREVS01"
 _HEADER: Final = struct.Struct("<8s15q")
 HEADER_BYTES: Final = _HEADER.size + WORD_BYTES
 RANK_BYTES: Final = 4
 MOVE_BYTES: Final = 16
 #: Two reads are joined when at most this many unwanted bytes lie between them.
 _GAP_BYTES: Final = 512
+#: The same for the log of a sparse file, whose events lie among hidden ones.
+_SPARSE_GAP_BYTES: Final = 32 * 1024
+#: A joined read ends at a multiple of this, which bounds the unwanted bytes in memory.
+_READ_BYTES: Final = 1024 * 1024
 #: A range of entries is read whole if at least one entry in this many is wanted.
 _SPARSEST: Final = 16
 #: A read that continues the previous one may begin this many entries before its end.
@@ -85,6 +90,8 @@ class Header(NamedTuple):
     moves: int
     moves_crc: int
     copied_bytes: int
+    #: Whether the events that a split has hidden are left out. The file then lists all its offsets.
+    is_sparse: bool = False
 
     @property
     def moves_at(self) -> int:
@@ -108,7 +115,7 @@ class Header(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the header with its checksum."""
-        packed = _HEADER.pack(_MAGIC, *self)
+        packed = _HEADER.pack(_SPARSE_MAGIC if self.is_sparse else _MAGIC, *self[:-1])
         return packed + crc32c(packed).to_bytes(WORD_BYTES, "little")
 
     def checksums(self, entries: Entries) -> NDArray[np.uint64]:
@@ -134,7 +141,8 @@ class IndexFile:
         self.path = path
         with self._opened() as file:
             raw = _exactly(file, HEADER_BYTES, 0)
-            self.header = header = Header(*_HEADER.unpack_from(raw)[1:])
+            magic, *values = _HEADER.unpack_from(raw)
+            self.header = header = Header._make([*values, magic == _SPARSE_MAGIC])
             self.nbytes = header.bodies_at + header.copied_bytes
             if header.encode() != raw or file.size() != self.nbytes:
                 raise UnusableIndex(
@@ -144,7 +152,7 @@ class IndexFile:
                 raise UnusableIndex(
                     "the index file was built from other records than the log now holds"
                 )
-            #: The offsets of the events that came from CARRY records.
+            #: The offsets of the events that came from CARRY records; in a sparse file, of all.
             self.carried = PendingSet.from_bytes(_exactly(file, header.carried_bytes, HEADER_BYTES))
         self._ranks_at = header.ranks_at
         self._entries_at = header.entries_at
@@ -272,7 +280,7 @@ class IndexFile:
 
     def _slot(self, offset: int) -> int:
         """Count the events in this index file whose offset is lower than `offset`."""
-        if offset < self.header.first_offset:
+        if offset < self.header.first_offset or self.header.is_sparse:
             return self.carried.count_below(offset)
         return self.header.events - (self.header.stop_offset - offset)
 
@@ -299,7 +307,8 @@ class IndexFile:
         if copied.all():
             return _pieces(read_copy, -body_at, sizes)
         bodies = np.empty(len(sizes), np.object_)
-        bodies[~copied] = _pieces(self._log.unchecked, body_at[~copied], sizes[~copied])
+        gap = _SPARSE_GAP_BYTES if self.header.is_sparse else _GAP_BYTES
+        bodies[~copied] = _pieces(self._log.unchecked, body_at[~copied], sizes[~copied], gap)
         if copied.any():
             bodies[copied] = _pieces(read_copy, -body_at[copied], sizes[copied])
         return bodies
@@ -318,8 +327,8 @@ def _cells(file: File, table_at: int, width: int, indices: Int64s) -> bytes:
     return b"".join(_pieces(partial(_exactly, file), table_at + width * indices, sizes).tolist())
 
 
-def _pieces(read: _Read, starts: Int64s, sizes: Int64s) -> Bodies:
-    """Read several byte ranges, merging nearby ones into one read.
+def _pieces(read: _Read, starts: Int64s, sizes: Int64s, gap: int = _GAP_BYTES) -> Bodies:
+    """Read several byte ranges, merging those at most `gap` bytes apart into one read.
 
     Any two ranges must be either identical or disjoint.
     """
@@ -328,13 +337,18 @@ def _pieces(read: _Read, starts: Int64s, sizes: Int64s) -> Bodies:
         return as_bodies(split(read(int(stops[-1] - starts[0]), int(starts[0])), sizes.tolist()))
     order = np.lexsort((stops, starts))
     starts, stops = starts[order], stops[order]
-    breaks = (np.flatnonzero(starts[1:] - stops[:-1] > _GAP_BYTES) + 1).tolist()
-    ranges = list(zip(starts.tolist(), stops.tolist(), strict=True))
+    is_break = (starts[1:] - stops[:-1] > gap) | (np.diff(starts // _READ_BYTES) != 0)
+    breaks = (np.flatnonzero(is_break) + 1).tolist()
+    firsts = [0, *breaks]
+    afters = [*breaks, len(starts)]
+    bases = starts[firsts]
+    shifts = bases.repeat(np.subtract(afters, firsts))
+    lows = (starts - shifts).tolist()
+    highs = (stops - shifts).tolist()
     found: list[bytes] = []
-    for first, after in zip([0, *breaks], [*breaks, len(ranges)], strict=True):
-        base = ranges[first][0]
-        data = read(ranges[after - 1][1] - base, base)
-        found += [data[start - base : stop - base] for start, stop in ranges[first:after]]
+    for first, after, base in zip(firsts, afters, bases.tolist(), strict=True):
+        data = read(highs[after - 1], base)
+        found += map(data.__getitem__, map(slice, lows[first:after], highs[first:after]))
     pieces = np.empty(len(found), np.object_)
     pieces[order] = as_bodies(found)
     return pieces

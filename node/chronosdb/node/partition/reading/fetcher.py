@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Final, TypeVar
@@ -22,6 +22,7 @@ from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.loop_reads import read_retrying
+from chronosdb.sched import ALL_VISIBLE, Visible
 
 T = TypeVar("T")
 
@@ -62,6 +63,11 @@ class Fetcher:
         """The position below which compaction has left gaps."""
         return self._state.kept.end
 
+    @property
+    def visible(self) -> Visible:
+        """The positions that no split has hidden."""
+        return self._state.moved.visible
+
     def close(self) -> None:
         """Stop caching log records, because this node no longer leads the partition."""
         self._closed = True
@@ -101,13 +107,27 @@ class Fetcher:
         return self._shown(offsets, pages)
 
     async def at_positions(
-        self, runs: Iterable[Run], nbytes: int, *, skip_lost: bool = False
+        self,
+        runs: Sequence[Run],
+        nbytes: int,
+        *,
+        skip_lost: bool = False,
+        only: Visible = ALL_VISIBLE,
     ) -> tuple[Due, list[Page]]:
-        """Read about `nbytes` bytes of events and due times from ranges of delivery positions."""
+        """Read about `nbytes` bytes of events and due times from ranges of delivery positions.
+
+        Positions that are not in `only` are left out. The first one must be in it.
+        """
         reader = self.reader(skip_lost=skip_lost)
 
         def read() -> tuple[Due, list[Page]]:
-            due = reader.fired(runs, max(1, nbytes // self.event_bytes))
+            wanted = max(1, nbytes // self.event_bytes)
+            if only.end:
+                spread = sum(stop - start for start, stop in runs) / only.total(runs)
+                due = reader.fired(runs, wanted * spread)
+                due = due.where(only.rows(runs, due.size))
+            else:
+                due = reader.fired(runs, wanted)
             return due, self._lookup.read(reader, due.offsets, nbytes)
 
         due, pages = await self.in_thread(read)

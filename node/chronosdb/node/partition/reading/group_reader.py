@@ -19,7 +19,7 @@ from chronosdb.node.partition.reading.resources import PageBuffer
 from chronosdb.node.partition.stored.delivery import Loaded, positions_of
 from chronosdb.node.partition.stored.page import streaks
 from chronosdb.node.partition.stored.reader import Slice
-from chronosdb.sched import Grant
+from chronosdb.sched import Grant, Visible
 from chronosdb.wal import WalError
 
 #: The first window. A group that is fewer positions behind than this has no backlog.
@@ -41,6 +41,7 @@ class GroupReader:
         self._fetcher = fetcher
         self._prefetcher = prefetcher
         self._spawn = spawn
+        self.visible = fetcher.visible
         #: Invariant: each is in position order, and the backlog has no gaps.
         self._backlog = PageBuffer(fetcher.resources)
         self._retries = PageBuffer(fetcher.resources)
@@ -59,7 +60,7 @@ class GroupReader:
 
         `end` is the delivery sequence number that follows the newest deliverable event.
         """
-        return end - self._position < _WINDOW_MIN
+        return self.visible.count(self._position, end) < _WINDOW_MIN
 
     def release(self) -> None:
         """Free the events that were read ahead for this group."""
@@ -71,7 +72,7 @@ class GroupReader:
         """Return the first events of a planned delivery, as many as are in memory.
 
         If none are, return None and read them from disk in the background. `grants` lists the
-        events by position (sequence number in delivery order). Read-ahead stops at position `end`.
+        events as spans of positions. Read-ahead stops at position `end`.
 
         Raises:
             WalError: the first event cannot be read.
@@ -79,7 +80,7 @@ class GroupReader:
         first = grants[0]
         scattered = self._scattered(grants)
         buffer = self._retries if scattered else self._backlog
-        found = (buffer.pages and _buffered(buffer, grants)) or self._cached(grants)
+        found = (buffer.pages and _buffered(buffer, grants, self.visible)) or self._cached(grants)
         if not scattered:
             self._position = first.start
         if found is not None:
@@ -93,7 +94,7 @@ class GroupReader:
         self.waiting = True
         if not self._reading:
             buffer.clear()
-            window = Grant(first.start, min(end, first.start + _WINDOW_MIN), 1)
+            window = Grant(first.start, min(end, self.visible.after(first.start, _WINDOW_MIN)), 1)
             self._start(buffer, scattered or [window])
         return None
 
@@ -108,7 +109,10 @@ class GroupReader:
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
         """Return the first granted events, as far as they are cached or prefetched."""
-        due = self._fetcher.cached.fired([grant[:2] for grant in grants])
+        runs = [grant[:2] for grant in grants]
+        due = self._fetcher.cached.fired(runs)
+        if self.visible.end and min(runs)[0] < self.visible.end:
+            due = due.where(self.visible.rows(runs, due.size))
         slices = self._prefetcher.slices(due) if len(due.offsets) else []
         return Loaded(due, slices) if slices else None
 
@@ -116,14 +120,15 @@ class GroupReader:
         """Start reading more of the group's backlog from disk if the buffer is running low."""
         pages = self._backlog.pages
         fetcher = self._fetcher
-        start = int(pages[-1].keys[-1]) + 1 if pages else self._position
-        if self._reading or self._failure or end - start < _WINDOW_MIN:
+        visible = self.visible
+        start = visible.first(int(pages[-1].keys[-1]) + 1) if pages else self._position
+        if self._reading or self._failure or visible.count(start, end) < _WINDOW_MIN:
             return
-        if start - self._position <= self._window and (
+        if visible.count(self._position, start) <= self._window and (
             fetcher.resources.share() >= fetcher.event_bytes
         ):
             size = min(EVENTS_MAX, max(_WINDOW_MIN, 2 * self._window))
-            self._start(self._backlog, [Grant(start, min(end, start + size), 1)])
+            self._start(self._backlog, [Grant(start, min(end, visible.after(start, size)), 1)])
 
     def _start(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
         self._reading = True
@@ -132,11 +137,13 @@ class GroupReader:
     async def _read(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
         """Read the granted events into `buffer`. An error is kept for `find` to raise."""
         fetcher = self._fetcher
-        positions = positions_of(grants)
+        positions = positions_of(grants, self.visible)
         runs = [(grant.start, grant.stop) for grant in grants]
         try:
             with fetcher.resources.reserve(len(positions) * fetcher.event_bytes) as nbytes:
-                due, pages = await fetcher.at_positions(runs, nbytes, skip_lost=True)
+                due, pages = await fetcher.at_positions(
+                    runs, nbytes, skip_lost=True, only=self.visible
+                )
         except WalError as error:
             self._failure = (grants[0].start, error)
         else:
@@ -146,7 +153,7 @@ class GroupReader:
         self._reading = self.waiting = False
 
 
-def _buffered(buffer: PageBuffer, grants: Sequence[Grant]) -> Loaded | None:
+def _buffered(buffer: PageBuffer, grants: Sequence[Grant], visible: Visible) -> Loaded | None:
     """Return the requested events from a read-ahead buffer, up to the first that is missing.
 
     Return None if there are none. Buffered batches that precede the requested events are freed.
@@ -156,7 +163,7 @@ def _buffered(buffer: PageBuffer, grants: Sequence[Grant]) -> Loaded | None:
     if not buffer.pages:
         return None
     held = buffer.pages[0]
-    rows = held.rows(positions_of(grants))
+    rows = held.rows(positions_of(grants, visible))
     if len(missing := np.flatnonzero(rows < 0)):
         rows = rows[: missing[0]]
     if not (numbers := rows.tolist()):

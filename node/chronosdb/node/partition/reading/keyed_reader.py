@@ -81,16 +81,24 @@ class KeyedReader(GroupReader):
 def _keys_in_memory(
     reader: GroupReader, first: int, stop: int
 ) -> tuple[list[bytes | None], dict[int, int]]:
-    """Return the first keys of `[first, stop)` and their expiries, and start to read the others."""
+    """Return the first keys of `[first, stop)` and their expiries, and start to read the others.
+
+    A hidden position is not read, and has the key None.
+    """
+    positions = reader.visible.each(first, stop)
     keys: list[bytes | None] = []
     expiries: dict[int, int] = {}
-    start = first
-    while start < stop and (loaded := reader.find([Grant(start, stop, 1)], stop)):
+    while len(keys) < len(positions) and (
+        loaded := reader.find([Grant(positions[len(keys)], stop, 1)], stop)
+    ):
         for stored, low, high in loaded.slices:
             if stored.batch.expiry_len:
-                times = enumerate(map(stored.batch.expires, range(low, high)), first + len(keys))
+                own = positions[len(keys) : len(keys) + high - low]
+                times = zip(own, map(stored.batch.expires, range(low, high)), strict=True)
                 expiries.update((at, time_ms) for at, time_ms in times if time_ms is not None)
             keys += map(stored.batch.key, range(low, high))
-        start = first + len(keys)
     reader.release()
+    if len(positions) < stop - first:
+        reached = positions[len(keys)] if len(keys) < len(positions) else stop
+        keys = list(map(dict(zip(positions, keys, strict=False)).get, range(first, reached)))
     return keys, expiries

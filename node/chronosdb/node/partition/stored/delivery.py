@@ -14,7 +14,7 @@ from chronosdb.node.partition.stored.due import FEW, Due, Int64s
 from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Slice, Stored
-from chronosdb.sched import Grant
+from chronosdb.sched import Grant, Visible
 from chronosdb.wire import BatchBuilder
 from chronosdb.wire.messages import Deliver
 
@@ -46,14 +46,15 @@ class Delivery(Struct):
     upto: int
 
 
-def positions_of(grants: Sequence[Grant]) -> Int64s:
-    """Expand leased ranges into one array of all their delivery positions, in order."""
-    return np.concatenate([np.arange(g.start, g.stop, dtype=np.int64) for g in grants])
+def positions_of(grants: Sequence[Grant], visible: Visible) -> Int64s:
+    """Expand leased spans into one array of their events' delivery positions, in order."""
+    return np.concatenate([visible.positions(start, stop) for start, stop, _ in grants])
 
 
 def deliveries(
     loaded: Loaded,
     grants: Sequence[Grant],
+    visible: Visible,
     *,
     subscription: int,
     partition: int,
@@ -68,7 +69,9 @@ def deliveries(
     """
     head = subscription, partition
     if (events := _few_plain_events(loaded.slices)) is None:
-        return _deliveries(loaded, grants, head, (sent_ms, lease_ms, since_ms), expiry)
+        return _deliveries(
+            loaded, grants, visible, head, (sent_ms, lease_ms, since_ms), expiry=expiry
+        )
     expiry.done = n = len(events)
     due_ms = loaded.due.due_ms[:n]
     if n == 1:
@@ -78,7 +81,7 @@ def deliveries(
         packed = _COLUMNS[1].pack(*numbers, grants[0].attempt)
         batch = stored.batch.one(row, last_ms)
     else:
-        granted = ((at, one.attempt) for one in grants for at in range(one.start, one.stop))
+        granted = ((at, one.attempt) for one in grants for at in visible.each(one.start, one.stop))
         positions, attempts = zip(*islice(granted, n), strict=True)
         published = [stored.published_at(row) for stored, row in events]
         packed = _COLUMNS[n].pack(*positions, *loaded.due.offsets[:n], *published, *attempts)
@@ -111,18 +114,20 @@ def _few_plain_events(slices: Sequence[Slice]) -> list[tuple[Stored | Page, int]
 def _deliveries(
     loaded: Loaded,
     grants: Sequence[Grant],
+    visible: Visible,
     head: tuple[int, int],
     times_ms: tuple[int, int, int],
+    *,
     expiry: ExpiryFilter,
 ) -> Iterator[Delivery]:
     """Build frames for any number of events. This is the general path of `deliveries`."""
     (subscription, partition) = head
     (sent_ms, lease_ms, since_ms) = times_ms
-    positions = positions_of(grants)
+    positions = positions_of(grants, visible)
     due_ms, offsets = loaded.due
     attempts = np.repeat(
         np.array([g.attempt for g in grants], dtype=np.uint16),
-        [g.stop - g.start for g in grants],
+        [visible.count(g.start, g.stop) for g in grants],
     )
     for pieces in _frames(expiry.pieces(loaded.slices)):
         builder = BatchBuilder()

@@ -11,8 +11,9 @@ import msgspec
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot
 from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.node.partition.views.moved import Moved
 from chronosdb.node.partition.views.roster import Roster
-from chronosdb.sched import Cursor, RetryRows, RetryTable
+from chronosdb.sched import ALL_VISIBLE, Cursor, RetryRows, RetryTable, Visible
 from chronosdb.wal import KeyValue
 
 _decode: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
@@ -52,6 +53,13 @@ class GroupState:
         is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
         self.retries.update(rows.compress(is_open))
 
+    def step_over(self, visible: Visible) -> None:
+        """Give up the positions that are not `visible`, and their retries."""
+        self.cursor.step_over(visible)
+        for position in self.retries.rows()["position"].tolist():
+            if position not in visible:
+                self.retries.drop(position, position + 1)
+
     def copy(self) -> GroupState:
         return replace(
             self,
@@ -72,22 +80,25 @@ class GroupState:
         )
 
     @classmethod
-    def of(cls, written: GroupSnapshot) -> GroupState:
+    def of(cls, written: GroupSnapshot, visible: Visible = ALL_VISIBLE) -> GroupState:
         """Restore a group from a snapshot. Raises CorruptStateError."""
         retries = RetryTable()
         retries.update(written.retries.packed)
         state = cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
         if written.roster is not None:
             state.change_roster(written.roster)
+        if visible.end:
+            state.step_over(visible)
         return state
 
 
 class Groups(dict[str, GroupState], View):
     """The groups by name. Each has one row in the store."""
 
-    def __init__(self, store: KeyValue) -> None:
+    def __init__(self, store: KeyValue, moved: Moved) -> None:
         super().__init__()
         self._store = store
+        self._moved = moved
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
         #: The latest `since_ms` of a deleted group, as far as this process has seen.
@@ -109,7 +120,7 @@ class Groups(dict[str, GroupState], View):
             self.pop(body.group, None)
         else:
             self[body.group] = GroupState(
-                Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
+                Cursor(body.start, self._moved.visible), since_ms=ts_ms, metadata=body.metadata
             )
 
     def change_roster(self, change: records.RosterChange) -> None:
@@ -121,14 +132,15 @@ class Groups(dict[str, GroupState], View):
         """Add the groups of a GROUPS record that are missing."""
         for snapshot in written:
             if snapshot.retries.group not in self:
-                self[snapshot.retries.group] = GroupState.of(snapshot)
+                self[snapshot.retries.group] = GroupState.of(snapshot, self._moved.visible)
 
     def clear(self) -> None:
         super().clear()
         self._ended.clear()
 
     def load(self, _lsn: int, /) -> None:
-        self.update({key.decode(): GroupState.of(_decode(raw)) for key, raw in self._store.scan()})
+        for key, raw in self._store.scan():
+            self[key.decode()] = GroupState.of(_decode(raw), self._moved.visible)
 
     def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Copy the groups now, and encode them lazily in the checkpoint thread."""

@@ -8,7 +8,7 @@ import msgspec
 
 from chronosdb.node.partition.stored.hiding import Hidden
 from chronosdb.node.partition.stored.view import Changes, Cut, View
-from chronosdb.sched import Cursor, PendingSet
+from chronosdb.sched import ALL_VISIBLE, PendingSet, Visible
 from chronosdb.wal import KeyValue
 
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, bytes, bytes, bytes]).decode
@@ -19,7 +19,7 @@ _NONE: Final = PendingSet()
 class Moved(View):
     """The moved events of one partition.
 
-    Readers treat them as erased. Unlike erased events, they also give up their ids, and groups pass
+    Readers treat them as erased. Unlike erased events, they also give up their ids, and groups step
     over them instead of having them withdrawn, which would take a run for every other position.
     """
 
@@ -33,6 +33,8 @@ class Moved(View):
         self.partitions = 0
         self.offsets = _NONE
         self.positions = _NONE
+        #: All other positions. Cursors, queues and counts of fired events use only these.
+        self.visible = ALL_VISIBLE
         #: The offsets of those that have no position here. Retention need not keep them.
         self.unfired = _NONE
         self._is_changed = False
@@ -43,20 +45,15 @@ class Moved(View):
         self.offsets = _union(self.offsets, hidden.offsets)
         self.positions = _union(self.positions, hidden.positions)
         self.unfired = _union(self.unfired, unfired)
+        if hidden.positions:
+            self.visible = Visible(self.positions)
         self._is_changed = True
-
-    def count_unsettled(self, cursor: Cursor) -> int:
-        """Count the moved events that a group has yet to pass over. They are no part of its lag."""
-        last = self.positions.max()
-        if last is None or last < cursor.low:
-            return 0
-        runs = cursor.unsettled(cursor.low, last + 1)
-        return sum(self.positions.count_between(*run) for run in runs)
 
     def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(b"")) is not None:
             self.partitions, *sets = _decode(raw)
             self.offsets, self.positions, self.unfired = map(PendingSet.from_bytes, sets)
+            self.visible = Visible(self.positions)
 
     def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         if not self._is_changed:

@@ -172,7 +172,7 @@ class PartitionState:
         sources = lambda: timers.pending, reserve, is_stored, lambda: moved.offsets
         self.dedup = add(b"", lambda rows: DedupIndex(rows, *sources))
         self.results = add(_RESULTS, StoredResults)
-        self.groups = add(b"group:", Groups)
+        self.groups = add(b"group:", lambda rows: Groups(rows, moved))
         self.outbox = add(_OUTBOX, Outbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
         self.outcomes = add(b"outcome:", Outcomes)
@@ -183,7 +183,7 @@ class PartitionState:
         self.age = add(b"age", LogAge)
         self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
-        self.index = EventIndex(log)
+        self.index = EventIndex(log, lambda: moved.offsets)
         self._dedup_expiry = DedupExpiry(log, self.results)
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
@@ -332,10 +332,9 @@ class PartitionState:
         """Give up the events that a split has moved to other partitions."""
         self.moved.add(hidden, self.timers.give_up(hidden.offsets))
         self.erasures.add_all(hidden.offsets)
+        self.index.on_change()
         for group in self.groups.values() if hidden.positions else ():
-            for position in group.retries.rows()["position"].tolist():
-                if position in hidden.positions:
-                    group.settle(position, position + 1)
+            group.step_over(self.moved.visible)
 
     def _apply_to_transactions(self, record: Record) -> None:
         if record.kind in {Kind.PRODUCERS, Kind.HOLD}:

@@ -157,6 +157,8 @@ class Timers(View):
         self._uncount(dropped, self.moved)
         self.pending.discard_all(pending)
         self.moved = {at: due_ms for at, due_ms in self.moved.items() if at not in pending}
+        if len(dropped):  # Loading the wheel anew leaves their timers out.
+            self._unload(self.wheel.time_ms)
         unfired = self.cancelled.copy()
         unfired.keep_all(offsets)
         unfired.add_all(pending)
@@ -485,8 +487,12 @@ class Timers(View):
         oversized wheel is therefore replaced with an empty one, to be refilled later.
         """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
-            self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
-            self.horizon_ms = BEGINNING_MS
+            self._unload(now_ms)
+
+    def _unload(self, now_ms: int) -> None:
+        """Replace the wheel with an empty one, which is then filled from the stored timers."""
+        self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
+        self.horizon_ms = BEGINNING_MS
 
     def _load_at_once(self, taken: Sequence[Due] = ()) -> None:
         """Read the next timers beyond the horizon into the wheel, without the background loader.

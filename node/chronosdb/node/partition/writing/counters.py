@@ -19,6 +19,7 @@ from chronosdb.node.partition.stored.due import FEW, Int64s
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.sched import Visible
 from chronosdb.wal import Record
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
@@ -135,19 +136,21 @@ class Counters:
     #: Shared with all other topics.
     disk: DiskCounters = field(default_factory=DiskCounters)
 
-    def committed(self, record: Record) -> None:
+    def committed(self, record: Record, visible: Visible) -> None:
         """Count the events of a committed record."""
         self.published += record.offsets
         self.fired += record.positions
         if record.kind not in _COUNTED_BY_HEADER:
-            self._count_body(record)
+            self._count_body(record, visible)
 
-    def _count_body(self, record: Record) -> None:
+    def _count_body(self, record: Record, visible: Visible) -> None:
         match record.kind:
             case Kind.SETTLE:
                 settle = records.read_settle(record)
                 runs = memoryview(settle.runs).cast("q")
-                self.settled[_REASONS[settle.reason]] += sum(runs[1::2]) - sum(runs[::2])
+                self.settled[_REASONS[settle.reason]] += (
+                    visible.total(settle.pairs) if visible.end else sum(runs[1::2]) - sum(runs[::2])
+                )
             case Kind.RETRY:
                 self.retried += len(records.read_retries(record).positions) // 8
             case Kind.FAILURE if (note := records.read_failure(record)).counts:
@@ -160,7 +163,7 @@ class Counters:
                 self.rescheduled += records.read_due(record).size
             case Kind.ATOMIC:
                 for part in records.parts(record):
-                    self._count_body(part)
+                    self._count_body(part, visible)
 
     def record_outcome(self, outcome: Placement | ChronosError) -> None:
         """Count the duplicates or the error in a publish result."""
