@@ -19,6 +19,9 @@ _IDLE: Final = 0.35
 #: The least part of its node's events that a hot partition has, and the time over which they count.
 _HOT: Final = 0.8
 _SAMPLE_S: Final = 0.25
+#: Fewer steps per second than this keep no node busy, so the cause is its host or other work. A step
+#: is the storing, the firing or the settling of an event.
+_STEPS_MIN: Final = 150
 
 
 async def hot_partition_notices(
@@ -28,11 +31,14 @@ async def hot_partition_notices(
     if (share := busy() or 0.0) < SATURATED:
         await trio.lowlevel.checkpoint()
         return []
-    before = {partition: _events(partition) for partition in led()}
+    began_s = trio.current_time()
+    before = {partition: _steps(partition) for partition in led()}
     await trio.sleep(_SAMPLE_S)
-    work = {partition: max(0, _events(partition) - count) for partition, count in before.items()}
+    work = {partition: _increase(counts, _steps(partition)) for partition, counts in before.items()}
     hottest = max(work, key=work.__getitem__, default=None)
     if hottest is None or work[hottest] <= _HOT * sum(work.values()):
+        return []
+    if work[hottest] < _STEPS_MIN * (trio.current_time() - began_s):
         return []
     topic = hottest.id.topic
     if (target := 2 * hottest.ancestry.partitions) > MAX_PARTITIONS_PER_TOPIC:
@@ -51,7 +57,15 @@ def if_useful(notices: Sequence[Problem], busy: Iterable[float | None]) -> list[
     return [notice for notice in notices if has_idle or notice.kind != KIND]
 
 
-def _events(partition: Partition) -> int:
-    """Count the events that a partition has stored, fired and settled."""
-    settled = sum(group.cursor.low for group in partition.groups.values())
-    return partition.end_offset + partition.end_position + settled
+def _steps(partition: Partition) -> dict[tuple[str, int], int]:
+    """Count the events that a partition has stored and fired, and that each group has settled."""
+    end = partition.end_position
+    counts = {("", 0): partition.end_offset + end}
+    for name, group in partition.groups.items():
+        counts[name, group.since_ms] = end - group.cursor.lag(end)
+    return counts
+
+
+def _increase(before: dict[tuple[str, int], int], after: dict[tuple[str, int], int]) -> int:
+    """Return the steps between two counts. Creating or resetting a group is no work on events."""
+    return sum(after[key] - before[key] for key in before.keys() & after.keys())
