@@ -185,7 +185,7 @@ class PartitionScript:
         self._disk.mkdir(DATA.partitions)
         loop = CommitLoop(env, DiskCounters())
         is_journaled = self._rng.random() < 0.8
-        loop.use(_replayed(self._disk).create(LOG), lambda: is_journaled)
+        loop.use(replayed(self._disk).create(LOG), lambda: is_journaled)
         plan = OpenPartition(
             env=env,
             loop=loop,
@@ -319,7 +319,7 @@ class PartitionScript:
         self, disk: MemoryDisk, store: MemoryKV, now_ms: int
     ) -> tuple[Log, PartitionState]:
         disk.mkdir(DATA.partitions)
-        _replayed(disk)
+        replayed(disk)
         part = store.namespaced(IDENTITY.log_id)
         trusted = acknowledged_lsn(part, IDENTITY.log_id)
         log = Log.open(disk, DIRECTORY, LOG, log_id=IDENTITY.log_id, durable_lsn=trusted)
@@ -328,7 +328,7 @@ class PartitionScript:
         return log, state
 
 
-def _replayed(disk: MemoryDisk) -> JournalKeeper:
+def replayed(disk: MemoryDisk) -> JournalKeeper:
     """Replay the journal as a starting node does. A crash must never look like damage."""
     guard = StandaloneGuard(disk, DATA)
     guard.replay_journal()

@@ -111,9 +111,17 @@ async def _check_copies(world):
         return  # Waiting is cheap only on one node in virtual time.
     [machine] = world.stage.machines
     jobs = list(history.publishes)[:5]
+    # A Kafka record may also be in the partition that it was sent to, and a transaction's effect in
+    # the one that has committed it.
+    allowed = {job: 1 + (history.publishes[job].via != "native") for job in jobs}
     for _ in range(6):
-        # A compacted event may be in two segments for a while.
-        if not (kept := [job.name for job in jobs if machine.copies(job, "partitions") > 2]):
+        if not (kept := [job.name for job in jobs if _holders(machine, job) > allowed[job]]):
             return
         await trio.sleep(20)
-    world.report("copies_go_away", f"the logs have more than two copies of {kept}")
+    world.report("copies_go_away", f"too many partitions still hold {kept}")
+
+
+def _holders(machine, job):
+    """Count the partitions that hold a job's payload, in the topic that has the most such."""
+    folders = {path.split("/")[-2] for path in machine.copies(job) if "/partitions/" in path}
+    return max(Counter(name.partition("-")[0] for name in folders).values(), default=0)

@@ -20,12 +20,6 @@ _WAITS = ("no_idle_capacity", "no_overtaking")
 _TWIN = ("as_good_as_redis",)
 KNOWN = (
     # Splits
-    Known("A split's copies stay for good", ("copies_go_away",)),
-    Known(
-        "A split multiplies the upcoming events",
-        ("counts_are_exact",),
-        ("upcoming", "after a split"),
-    ),
     Known("Events expire while a split waits", _WAITS, ("during a split", "expired")),
     Known("A split stops all groups until the longest job has ended", _WAITS, ("during a split",)),
     Known("A split is given up beside a long job", ("operations_succeed",), ("split",)),

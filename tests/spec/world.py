@@ -17,6 +17,7 @@ from tests.support.http_api import Api
 from tests.support.in_cluster import Cluster
 from tests.support.in_process import START_MS, Broker
 from tests.support.kafka import LISTEN, PORT, RawKafka
+from tests.support.searching import searchable
 from tests.support.seeded_trio import schedule_by
 from tests.support.webhooks import ALLOW, Internet
 
@@ -184,7 +185,7 @@ class World:
         """Return the texts that some file or view holds, each with one such place."""
         found = {}
         for number, node in enumerate(self.machines):
-            places = {path: node.disk.read_file(path) for path in node.disk.files()}
+            places = {path: searchable(node.disk.read_file(path)) for path in node.disk.files()}
             places["the views"] = b"".join(value for _, value in node.views.store.scan())
             for place, data in places.items():
                 found |= {one: f"{place} of node {number}" for one in texts if one.encode() in data}

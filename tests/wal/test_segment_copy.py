@@ -33,9 +33,7 @@ def blanked(log, offset):
     """Return a finished copy of the segment with the record at `offset`, in which that is zeros."""
     record = log.at_offset(offset)
     copy = log.copy_segment(max(s.start.lsn for s in log.segments() if s.start.lsn <= record.lsn))
-    list(copy.fill())
-    copy.replace(record, bytes(len(record.body)))
-    copy.finish()
+    list(copy.build([(record, bytes(len(record.body)))]))
     return copy
 
 

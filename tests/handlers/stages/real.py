@@ -25,6 +25,7 @@ from tests.process.harness import NodeDied, chronos, free_port
 from tests.process.machine_cluster import Machine
 from tests.process.rolling_upgrade import level_of
 from tests.process.typescript.toolchain import build
+from tests.support.searching import searchable
 from tests.tidy.repository import ROOT
 
 #: Clients that are far away connect to this loopback address, where a proxy delays their traffic.
@@ -178,15 +179,16 @@ class RealMachine:
                 stack.enter_context(socket.create_server(("127.0.0.1", self._port + workers + 1)))
             yield
 
-    def copies(self, job, folder=""):
-        """Count a job's payload in the machine's files, whether or not they are synced."""
-        count = 0
+    def copies(self, job):
+        """List the machine's files that hold a job's payload, whether or not they are synced."""
+        paths = []
         home = self._aside if self._aside.exists() else self.process.data_dir
         for parent, _, names in os.walk(home):
-            for name in names if folder in parent else ():
+            for name in names:
                 with suppress(OSError):  # The node has deleted it meanwhile.
-                    count += Path(parent, name).read_bytes().count(job.token.encode())
-        return count
+                    if job.token.encode() in searchable(Path(parent, name).read_bytes()):
+                        paths.append(f"{parent}/{name}")
+        return paths
 
     async def post(self, path, fields):
         try:

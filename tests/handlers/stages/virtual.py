@@ -25,6 +25,7 @@ from tests.simulation.network import Network
 from tests.simulation.run import only_of_disk
 from tests.simulation.trace import Trace
 from tests.support.http_api import Api
+from tests.support.searching import searchable
 from tests.support.webhooks import ADDRESS, ALLOW
 
 _START_MS = 1_900_000_000_000
@@ -155,11 +156,11 @@ class VirtualMachine:
         yield
         self._stage.network.busy.remove(name)
 
-    def copies(self, job, folder=""):
-        """Count a job's payload in what the disk would hold after a power cut."""
+    def copies(self, job):
+        """List the files that would hold a job's payload after a power cut."""
         token = job.token.encode()
         files = (item for node in self.nodes for item in node.disk._names.items())
-        return sum(inode.durable.count(token) for path, inode in files if folder in path)
+        return [path for path, inode in files if token in searchable(inode.durable)]
 
     async def post(self, path, fields):
         """Call the HTTP API. Raise OSError if the machine does not serve."""

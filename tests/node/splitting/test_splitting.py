@@ -7,6 +7,7 @@ import trio
 from chronosdb.client import Event, RestoreResult
 from tests.node.splitting.support import KEYS, drain, fill, home
 from tests.support.in_process import broker
+from tests.support.searching import searchable
 
 
 async def test_events_ids_and_progress_carry_over(site):
@@ -128,7 +129,11 @@ async def test_retention_frees_the_copies(clock):
             await trio.sleep(30)
             await db.create_group("t", "passing", start="latest")
             await db.delete_group("t", "passing")
-        logs = [node.disk.read_file(path) for path in node.disk.files() if path.endswith(".log")]
+        logs = [
+            searchable(node.disk.read_file(path))
+            for path in node.disk.files()
+            if path.endswith(".log")
+        ]
         assert [sum(one.payload in log for log in logs) for one in events] == [1] * 100
         assert await db.count_pending("t") == 100
 

@@ -39,7 +39,7 @@ from chronosdb.wal.options import LogOptions
 from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point, Record
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
-from chronosdb.wal.segment_copy import SegmentCopy
+from chronosdb.wal.segment_copy import Change, SegmentCopy
 from chronosdb.wal.verify import Problem, VerifyReport, verify
 
 if TYPE_CHECKING:
@@ -60,6 +60,7 @@ __all__ = [
     "HEADER_BYTES",
     "SEAL_KIND",
     "BadCopy",
+    "Change",
     "CorruptRecord",
     "DataDir",
     "Disk",

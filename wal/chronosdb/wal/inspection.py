@@ -17,6 +17,7 @@ from chronosdb.wal.disk import BLOCK_BYTES
 from chronosdb.wal.errors import LogCorrupt, LogMissing, UnreadableRecord, WrongLog
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import take_inventory
+from chronosdb.wal.packed import Packing, open_segment, packing_of
 from chronosdb.wal.recovery import Ending, Recovery, TailContent
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, SegmentHeader
@@ -45,6 +46,8 @@ class Inspection:
     proven_lsn: int
     """The LSN up to which the log is known to have been durable."""
     recovery: Recovery
+    packed: dict[int, Packing]
+    """The packed segments, by their base LSNs."""
 
 
 def inspect_log(
@@ -79,7 +82,7 @@ def inspect_log(
     start = headers[-1].start
     path = layout.segment_path(directory, bases[-1])
     index = SparseIndex(start.lsn, options.index_interval_bytes)
-    with closing(disk.open(path, create=False, writable=False)) as file:
+    with closing(open_segment(disk, path)) as file:
         stop = files.end(start.lsn + file.size() - SEGMENT_HEADER_BYTES)
         sectors = SectorReader(file, start.lsn)
         reader = SegmentReader(sectors.pread, start.lsn)
@@ -94,7 +97,15 @@ def inspect_log(
     recovery = Recovery(
         directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(corruption), unreadable
     )
-    return Inspection(files, headers, index, tail, max(proven_lsn, durable_lsn), recovery)
+    proven_lsn = max(proven_lsn, durable_lsn)
+    return Inspection(
+        files, headers, index, tail, proven_lsn, recovery, _packed(disk, directory, bases)
+    )
+
+
+def _packed(disk: Disk, directory: str, bases: Sequence[int]) -> dict[int, Packing]:
+    found = {base: packing_of(disk, layout.segment_path(directory, base)) for base in bases}
+    return {base: packing for base, packing in found.items() if packing is not None}
 
 
 def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
@@ -128,7 +139,7 @@ def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
     Raises:
         ValueError: the header is corrupt or has a different base LSN.
     """
-    file = disk.open(layout.segment_path(directory, base_lsn), create=False, writable=False)
+    file = open_segment(disk, layout.segment_path(directory, base_lsn))
     try:
         header = SegmentHeader.decode(SectorReader(file, base_lsn).pread(SEGMENT_HEADER_BYTES, 0))
     except UnreadableRecord as error:
@@ -156,15 +167,15 @@ def _check_log_id(directory: str, headers: list[SegmentHeader], log_id: bytes | 
 def check_sealed_size(disk: Disk, directory: str, base_lsn: int, next_lsn: int) -> str | None:
     """Check that a sealed segment ends at `next_lsn`; return the problem, if any."""
     path = layout.segment_path(directory, base_lsn)
-    end_lsn = base_lsn + disk.size(path) - SEGMENT_HEADER_BYTES
-    if end_lsn < next_lsn:
-        return f"{path}: ends at lsn {end_lsn}, but the next segment begins at {next_lsn}"
-    file = disk.open(path, create=False, writable=False)
-    try:
+    packing = packing_of(disk, path)
+    if packing is not None and (size := disk.size(path)) < packing.packed_bytes:
+        return f"{path}: has only {size} of its {packing.packed_bytes} packed bytes"
+    with closing(open_segment(disk, path)) as file:
+        end_lsn = base_lsn + file.size() - SEGMENT_HEADER_BYTES
+        if end_lsn < next_lsn:
+            return f"{path}: ends at lsn {end_lsn}, but the next segment begins at {next_lsn}"
         # Only preallocated zeros may follow the last record.
         written_end = SegmentReader(file.pread, base_lsn).written_end(next_lsn, end_lsn, 1 << 20)
-    finally:
-        file.close()
     if written_end > next_lsn:
         return (
             f"{path}: has bytes up to lsn {written_end}, but the next segment begins at {next_lsn}"

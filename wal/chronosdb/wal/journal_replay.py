@@ -16,6 +16,7 @@ from chronosdb.wal.journal import ENTRIES_KIND, ENTRY, JOURNAL_ID
 from chronosdb.wal.layout import DataDir
 from chronosdb.wal.log import Log
 from chronosdb.wal.options import LogOptions
+from chronosdb.wal.packed import read_packing
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader
@@ -164,6 +165,8 @@ def _replay_log(disk: Disk, directory: str, writes: list[Write], *, careful: boo
 
 def _write_all(file: File, base_lsn: int, writes: list[Write], *, careful: bool) -> bool:
     """Write one segment's share of `writes`. Stop and return False at one that cannot be written."""
+    if read_packing(file.pread) is not None:
+        return True  # The segment was complete and durable before it was packed.
     valid_lsn = base_lsn
     try:
         for write in writes:

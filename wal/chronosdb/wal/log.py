@@ -11,6 +11,7 @@ thread is in `write_back` or `allocate_ahead`.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, final
@@ -19,6 +20,7 @@ from chronosdb.wal import layout
 from chronosdb.wal.codec import encode_group
 from chronosdb.wal.copying import journal_cuts, next_piece, records_in
 from chronosdb.wal.errors import (
+    CorruptRecord,
     DiskFull,
     LogClosed,
     LogCorrupt,
@@ -31,6 +33,7 @@ from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inspection import inspect_log
 from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log_reader import LogReader
+from chronosdb.wal.packed import unpack
 from chronosdb.wal.readable import ReadableLog
 from chronosdb.wal.record import SEAL_KIND, Point
 from chronosdb.wal.repair import (
@@ -85,6 +88,10 @@ class Log(ReadableLog):
         segments = (*(Segment(start, None) for start in sealed), Segment(last, found.index))
         view = View(segments, found.tail)
         super().__init__(LogReader(disk, directory, view, options))
+        # The packed segments by base LSN, and maybe some that were deleted. Replaced whole.
+        self._packed = found.packed
+        # The owner of a log that is only read here can pack a segment at any time.
+        self._reader.may_be_packed = bool(found.packed) or not writable
         # Invariant: the log is durable below this LSN, which is <= end_lsn.
         self._synced_lsn = min(found.proven_lsn, found.tail.lsn)
         # Invariant: the same without the journal's help, so this is <= _synced_lsn.
@@ -177,6 +184,18 @@ class Log(ReadableLog):
     def has_deferred_repair(self) -> bool:
         """Whether a bad sector at the end of the log is waiting to be rewritten by `close`."""
         return self._tail_repair is not None
+
+    @property
+    def stored_bytes(self) -> int:
+        """The size of the records, less the space that packing has freed."""
+        start_lsn = self.start_lsn
+        packed = (packing for base, packing in self._packed.items() if base >= start_lsn)
+        return self.end_lsn - start_lsn - sum(one.plain_bytes - one.packed_bytes for one in packed)
+
+    def packed_with(self, base_lsn: int) -> int | None:
+        """Return the tag with which a segment was packed, or None if it is plain."""
+        packing = self._packed.get(base_lsn)
+        return None if packing is None else packing.tag
 
     def last_epoch(self) -> int:
         """Return the last record's leader epoch; 0 in an empty log. May raise CorruptRecord."""
@@ -457,6 +476,7 @@ class Log(ReadableLog):
         view = self._reader.view_up_to(lsn)
         self._leave_journal()
         with self._fail_stop:
+            self._unpack(view.segments[-1].start.lsn)
             mark_cut(self.disk, self.directory, lsn)
         self._resume_with(segment, view)
 
@@ -478,10 +498,23 @@ class Log(ReadableLog):
         cuts = self._reader.view.cuts + 1
         self._resume_with(segment, View((Segment(start, index),), start, cuts))
 
-    def copy_segment(self, base_lsn: int) -> SegmentCopy:
+    def seal(self, base_lsn: int) -> None:
+        """Seal the segment at `base_lsn` if it is the open one and has records, and begin another.
+
+        Raises:
+            DiskFull: the segment stays open.
+            LogFailed: the disk failed, now or earlier.
+        """
+        writer = self._writer()
+        if writer.base_lsn == base_lsn < self.end_lsn:
+            with self._fail_stop:
+                self._roll(writer)
+
+    def copy_segment(self, base_lsn: int, *, tag: int | None = None) -> SegmentCopy:
         """Begin a copy of the segment at `base_lsn`, for `install`. Seal it first if it is open.
 
-        Other calls may write to the log while the copy is filled.
+        Other calls may write to the log while the copy is filled. The copy is packed if the segment
+        is, or if it is given a `tag`. How much space it then takes is not known in advance.
 
         Raises:
             OutOfRange: no segment begins there.
@@ -489,16 +522,18 @@ class Log(ReadableLog):
             LogFailed: the disk failed, now or earlier.
             OSError: the copy cannot be created.
         """
-        writer = self._writer()
+        self._writer()
         segment = next((one for one in self.segments() if one.start.lsn == base_lsn), None)
         if segment is None or not segment.nbytes:
             raise OutOfRange(f"the segment at lsn {base_lsn} has just been dropped")
-        if self.spendable(emergency=False) < segment.nbytes:
+        tag = self.packed_with(base_lsn) if tag is None else tag
+        if self.spendable(emergency=False) < (segment.nbytes if tag is None else 0):
             raise DiskFull(f"no space to copy a segment of {segment.nbytes} bytes: free disk space")
-        if base_lsn == writer.base_lsn:
-            with self._fail_stop:
-                self._roll(writer)
-        return SegmentCopy(self.disk, self.directory, segment, self._reader.view.cuts)
+        self.seal(base_lsn)
+        spendable = partial(self.spendable, emergency=False)
+        return SegmentCopy(
+            self.disk, self.directory, segment, self._reader.view.cuts, tag, spendable=spendable
+        )
 
     def install(self, copy: SegmentCopy) -> None:
         """Replace a segment with its finished copy, atomically and durably.
@@ -513,10 +548,13 @@ class Log(ReadableLog):
         self._writer()
         if copy.cuts != self._reader.view.cuts or copy.segment not in self.segments():
             raise OutOfRange(f"the segment at lsn {copy.segment.start.lsn} has just changed")
+        self._reader.may_be_packed |= copy.packing is not None
         with self._fail_stop:
             self.disk.fsync_dir(self.directory)
             self.disk.rename(copy.path, copy.target)
             self.disk.fsync_dir(self.directory)
+        if copy.packing is not None:
+            self._packed = {**self._packed, copy.segment.start.lsn: copy.packing}
         self._reader.close_files()
 
     def scrub(self, lsn: int, stop_lsn: int) -> int:
@@ -537,7 +575,13 @@ class Log(ReadableLog):
                 return stop_lsn
             end_lsn = min(end_lsn, staged_lsn)
         path = layout.segment_path(self.directory, header.start.lsn)
-        return scrub_step(self.disk, path, header, lsn, min(stop_lsn, end_lsn))
+        step = partial(scrub_step, self.disk, path, header, lsn, min(stop_lsn, end_lsn))
+        try:
+            return step(may_be_packed=self._reader.may_be_packed)
+        except CorruptRecord:
+            if not self._reader.may_be_packed:
+                raise
+        return step(may_be_packed=True)  # The file may have been replaced between two reads.
 
     def rewrite(self, lsn: int) -> None:
         """Repair a record on disk by writing back the intact copy in the OS page cache.
@@ -546,6 +590,7 @@ class Log(ReadableLog):
 
         Raises:
             CorruptRecord: the cache has no intact copy; nothing was written.
+            DiskFull: the segment is packed, and its plain form does not fit; nothing was written.
             OutOfRange: `lsn` is outside the log.
             LogFailed: a write or fsync failed, now or earlier.
             LogClosed: the log is closed.
@@ -564,6 +609,7 @@ class Log(ReadableLog):
 
         Raises:
             BadCopy: `raw` does not match the corrupt range; nothing was written.
+            DiskFull: the segment is packed, and its plain form does not fit; nothing was written.
             PartialRepair: more records are needed to cover a bad sector; nothing was written.
             UnreadableTail: the log ends in a bad sector, so `close` will do the repair.
             OSError, UnreadableRecord: the segment cannot be read now; nothing was written.
@@ -627,9 +673,18 @@ class Log(ReadableLog):
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
         with self._fail_stop:
+            self._unpack(header.start.lsn)
             written = write_in_place(self.disk, self.directory, header, lsn, raw, padding=padding)
         if not written:
             raise OutOfRange(f"the segment with lsn {lsn} has just been dropped")
+
+    def _unpack(self, base_lsn: int) -> None:
+        """Make a segment plain, so that it can be written to. Raises DiskFull or OSError."""
+        if base_lsn in self._packed:
+            with suppress(FileNotFoundError):
+                unpack(self.disk, layout.segment_path(self.directory, base_lsn))
+            self._packed = {base: one for base, one in self._packed.items() if base != base_lsn}
+            self._reader.close_files()
 
     def _start_writing(self) -> None:
         """Truncate a torn tail and sync everything that may exist only in the page cache.
@@ -643,6 +698,8 @@ class Log(ReadableLog):
                 self.disk.unlink(layout.join(self.directory, name))
             remove_dropped(self.disk, self.directory, files)
             remove_above(self.disk, self.directory, files)
+            self._unpack(files.bases[-1])  # A reset or the loss of later files has left it last.
+            self._packed = {base: one for base, one in self._packed.items() if base in files.bases}
             segment = self._open_segment(files.bases[-1])
             segment.rewrite(self._synced_lsn)
             segment.trim()

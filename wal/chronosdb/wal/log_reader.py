@@ -19,6 +19,7 @@ from chronosdb.wal import layout
 from chronosdb.wal.copying import read_whole_records
 from chronosdb.wal.errors import CorruptRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
+from chronosdb.wal.packed import as_plain
 from chronosdb.wal.repair import RepairRegion
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
@@ -55,6 +56,8 @@ class LogReader:
         self.directory = directory
         self.options = options
         self._closed = False
+        # Whether a segment may be packed. Otherwise, opening a file need not read its header.
+        self.may_be_packed = False
         self.close_files()
         # Invariant: replaced whole, and only by the writer.
         self.view = view
@@ -408,7 +411,9 @@ class LogReader:
     def _open_file(self, base_lsn: int) -> File:
         path = layout.segment_path(self.directory, base_lsn)
         try:
-            return self.disk.open(path, create=False, writable=False)
+            file = self.disk.open(path, create=False, writable=False)
+            # Asked after the open, because the writer sets this before it packs a segment.
+            return as_plain(file) if self.may_be_packed else file
         except FileNotFoundError:
             # The writer removes a segment from the view before deleting its file.
             if all(base_lsn != segment.start.lsn for segment in self.view.segments):

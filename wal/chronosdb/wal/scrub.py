@@ -12,10 +12,13 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.errors import CorruptRecord, UnreadableRecord
+from chronosdb.wal.packed import PackedReader, read_packing
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import SegmentReader
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from chronosdb.wal.disk import Disk
     from chronosdb.wal.segment import SegmentHeader
 
@@ -26,7 +29,15 @@ _STEP_RECORDS = 128
 _DATA_ERRORS = frozenset({errno.EIO, errno.ENOENT, errno.EBADMSG, errno.ENODATA, errno.EILSEQ})
 
 
-def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int) -> int:
+def scrub_step(
+    disk: Disk,
+    path: str,
+    header: SegmentHeader,
+    lsn: int,
+    stop: int,
+    *,
+    may_be_packed: bool = False,
+) -> int:
     """Verify at least one record from `lsn` on, and return the LSN after the last one verified.
 
     The segment's header is verified with its first record.
@@ -36,7 +47,9 @@ def scrub_step(disk: Disk, path: str, header: SegmentHeader, lsn: int, stop: int
             returned instead.
         OSError: the file cannot be read now.
     """
-    pread = partial(_pread, disk, path, lsn)
+    pread: Callable[[int, int], bytes] = partial(_pread, disk, path, lsn)
+    if may_be_packed and (packing := read_packing(pread)) is not None:
+        pread = PackedReader(pread, packing).pread
     if lsn == header.start.lsn and pread(SEGMENT_HEADER_BYTES, 0) != header.encode():
         raise CorruptRecord(lsn, "cannot verify the record: the header of its segment is corrupt")
     records = SegmentReader(pread, header.start.lsn).scan(lsn, stop, STEP_BYTES)

@@ -54,6 +54,10 @@ class _Window:
         self._origin = base
         self._data = b""
 
+    def forget(self) -> None:
+        """Empty the buffer."""
+        self._data = b""
+
     def take(self, lsn: int, n: int) -> bytes:
         """Return `n` bytes at `lsn`; fewer only at the end of the file or of the read range."""
         at = lsn - self._origin
@@ -156,13 +160,20 @@ class SegmentReader:
         return lsn
 
 
-def _record_at(window: _Window, lsn: int, stop: int) -> Record:
+def _record_at(window: _Window, lsn: int, stop: int, *, may_retry: bool = True) -> Record:
     try:
         header = window.take(lsn, HEADER_BYTES)
         body = window.take(lsn + HEADER_BYTES, body_bytes(header, lsn, stop - lsn))
+        try:
+            return decode(header, body, lsn)
+        except CorruptRecord:
+            # The file may have been replaced between the two reads; see `segment_copy.py`.
+            window.forget()
+            if not may_retry or window.take(lsn, HEADER_BYTES) == header:
+                raise
     except UnreadableRecord as error:
         raise UnreadableRecord(lsn, error.why) from error.__cause__
-    return decode(header, body, lsn)
+    return _record_at(window, lsn, stop, may_retry=False)
 
 
 def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:

@@ -12,6 +12,7 @@ from chronosdb.wal.errors import LogMissing
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inspection import check_sealed_size, examine, read_header
 from chronosdb.wal.inventory import take_inventory
+from chronosdb.wal.packed import open_segment
 from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import Gap, SegmentReader
@@ -209,7 +210,7 @@ class _Verifier:
     def _reader(self, base: int) -> Iterator[tuple[SegmentReader, int]]:
         """Open a segment; yield its reader and the LSN at which its file ends."""
         path = layout.segment_path(self._report.directory, base)
-        file = self._disk.open(path, create=False, writable=False)
+        file = open_segment(self._disk, path)
         try:
             yield SegmentReader(file.pread, base), base + file.size() - SEGMENT_HEADER_BYTES
         finally:

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
+import trio
+
+from chronosdb.node.partition.context import PartitionContext
+from chronosdb.node.partition.erasing.copies import CopyRemover
 from chronosdb.node.partition.erasing.remover import Remover
 from chronosdb.node.partition.index.indexer import Indexer
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.key_search import KeyIndexer
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.views.state import PartitionState
@@ -24,13 +29,39 @@ def maintenance(
     *,
     lock: LogLock,
     save: Callable[[], Awaitable[None]],
-    name: str,
+    identity: PartitionId,
+    context: Callable[[], PartitionContext],
 ) -> Indexer:
-    """Create a replica's indexer, which also indexes keys and removes erased bytes.
+    """Create a replica's indexer, which also indexes keys and removes erased bytes and copies.
 
     `lock` guards changes to the replica's log, and `save` writes a checkpoint.
     """
+    name = f"{identity.topic}/{identity.partition}"
+    shared = reads.indexers
+    rewriting = trio.Lock()
     delay_ms = options.erasure_delay_ms
-    remover = Remover(env, state, loop=loop, lock=lock, save=save, delay_ms=delay_ms, name=name)
+    remover = Remover(
+        env,
+        state,
+        loop=loop,
+        lock=lock,
+        rewriting=rewriting,
+        save=save,
+        delay_ms=delay_ms,
+        name=name,
+    )
+    copies = CopyRemover(
+        env.threads,
+        state,
+        identity,
+        ancestry=lambda: context().ancestry,
+        feature_level=lambda: context().feature_level(),
+        shared=shared,
+        lock=lock,
+        rewriting=rewriting,
+        save=save,
+    )
     chores = KeyIndexer(env.threads, state, name), remover
-    return Indexer(env.threads, state.index, reads.indexers, name, chores, times=state.times)
+    return Indexer(
+        env.threads, state.index, shared, name, chores, times=state.times, long_chore=copies
+    )

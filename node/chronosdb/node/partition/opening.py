@@ -186,7 +186,7 @@ class OpenPartition:
             return []
         split = ancestry.splits[-1]
         parent = replace(self.identity, partition=self.identity.partition % split.partitions)
-        fork_lsn = split.lsns[parent.partition]
+        fork_lsn = ancestry.fork_lsn(self.identity.partition)
         if log.start_lsn > fork_lsn:  # Only a partition that has served applies retention.
             return []
         division = self.divisions.get((parent.log_id, ancestry.partitions))

@@ -173,7 +173,7 @@ class Partition:
             may_send=may_send,
         )
         self.withdrawals = Withdrawals(env.clock, state, self._committer, self.deliveries)
-        self._add_maintenance(env, loop, reads, options, retention, name=name)
+        self._add_maintenance(env, loop, reads, options, retention, context=context)
 
     def _add_maintenance(
         self,
@@ -183,12 +183,20 @@ class Partition:
         options: CommitOptions,
         retention: RetentionLimits,
         *,
-        name: str,
+        context: PartitionContext,
     ) -> None:
         """Create the parts that index, erase and trim the log in the background."""
         save = self._committer.save_views
         self._indexer = maintenance(
-            env, self._state, reads, options, loop, lock=self.log_lock, save=save, name=name
+            env,
+            self._state,
+            reads,
+            options,
+            loop,
+            lock=self.log_lock,
+            save=save,
+            identity=self.id,
+            context=lambda: context,
         )
         self.trimmer = LogTrimmer(
             env.threads,
@@ -200,7 +208,7 @@ class Partition:
             limits=retention,
             window_ms=options.dedup_window_ms,
             record_bytes=self._max_batch_bytes,
-            name=name,
+            name=f"{self.id.topic}/{self.id.partition}",
         )
 
     def _use_state(self, state: PartitionState) -> None:
@@ -353,8 +361,8 @@ class Partition:
 
     @property
     def log_bytes(self) -> int:
-        """The size of the partition's log, in bytes."""
-        return self._log.end_lsn - self._log.start_lsn
+        """The size of the partition's log on disk, in bytes."""
+        return self._log.stored_bytes
 
     @property
     def stopping(self) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -92,7 +93,8 @@ class Follower:
             plan.loop,
             lock=lock,
             save=self._checkpointer.save,
-            name=name,
+            identity=plan.identity,
+            context=partial(plan.context, plan.identity),
         )
         self._checkpointer.before = weakly(self._sweep_views)
         #: Guards changes to the log.

@@ -42,7 +42,7 @@ class FollowerReads:
     @property
     def log_bytes(self) -> int:
         """The size of the replica's log, in bytes."""
-        return self._opened.log.end_lsn - self._opened.log.start_lsn
+        return self._opened.log.stored_bytes
 
     def applied(self) -> None:
         """Wake the waiting readers, because the follower has applied more records."""

@@ -106,7 +106,7 @@ class Repairer:
                 )
             except UnreadableTail:
                 raise
-            except (BadCopy, CorruptRecord, OutOfRange, LogClosed, OSError) as error:
+            except (BadCopy, CorruptRecord, DiskFull, OutOfRange, LogClosed, OSError) as error:
                 logger.warning(
                     "partition %s: cannot repair a corrupt record from node %s: %s",
                     name,

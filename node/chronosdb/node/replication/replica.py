@@ -570,7 +570,7 @@ class Replica:
             # The other replica may not have removed the erased bytes yet.
             opened.state.erasures.redo()
             await self._context.threads.run(forget_removal, self._plan.store)
-            opened.state.index.on_change()
+        opened.state.index.on_change()  # A repair also brings a split's copies back.
         return is_intact
 
     async def _try_quarantine(self, why: Exception) -> bool:

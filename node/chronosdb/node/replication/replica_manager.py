@@ -260,7 +260,7 @@ class ReplicaManager:
         role = "damaged" if replica.is_corrupt else role
         end_lsn = 0 if log is None else log.end_lsn
         lag = {} if leader is None else leader.lag()
-        log_bytes = 0 if log is None else end_lsn - log.start_lsn
+        log_bytes = 0 if log is None else log.stored_bytes
         return ReplicaStatus(role, replica.floor, replica.high_watermark, end_lsn, lag, log_bytes)
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:

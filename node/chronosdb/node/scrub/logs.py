@@ -12,7 +12,7 @@ from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
-from chronosdb.wal import CorruptRecord, LogClosed, OutOfRange
+from chronosdb.wal import CorruptRecord, DiskFull, LogClosed, OutOfRange
 
 logger = logging.getLogger(__name__)
 
@@ -120,6 +120,8 @@ class LogScrubber:
             _require_open(target, opened)
             try:
                 await self._threads.run(opened.log.rewrite, lsn)
+            except DiskFull:  # A packed segment must be unpacked first.
+                return False
             except CorruptRecord:
                 # This failed read needs no second repair beside the one under way.
                 opened.log.clear_corruption()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -22,14 +22,15 @@ from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import (
     rows_among,
     rows_of_keys,
+    squeezed,
     without_keys,
 )
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.erasures import Job
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.sched import PendingSet, RunSet
-from chronosdb.wal import Log, OutOfRange, Record, SegmentInfo
+from chronosdb.sched import PendingSet, RunSet, Visible
+from chronosdb.wal import Change, Log, OutOfRange, Record, SegmentInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire.messages import ErrorTrace, LogName
 
@@ -38,9 +39,6 @@ _PASS_EVENTS: Final = 100_000
 #: A step ends after this many look-ups, or this much of a scan.
 _STEP_LOOKUPS: Final = 32
 _STEP_BYTES: Final = 256 * 1024
-
-#: A record with its new body, or None for a chance to pause.
-Step: TypeAlias = tuple[Record, bytes] | None
 
 
 class Effects(NamedTuple):
@@ -110,7 +108,7 @@ class Blanking:
             if n % _STEP_LOOKUPS == 0:
                 yield
 
-    def changes(self, segment: SegmentInfo) -> Iterator[Step]:
+    def changes(self, segment: SegmentInfo) -> Iterator[Change]:
         """Yield the records that still hold erased bytes. Call it for each segment in order."""
         if self._is_trimmed is None:
             self._is_trimmed = segment.start.position > 0
@@ -137,7 +135,7 @@ class Blanking:
         elif part.kind in {Kind.ENQUEUE, Kind.HOLD} and self._effects is not None:
             return self._blanked_effects(part, lsn, self._effects)
         elif lsn in self._lsns:
-            return _without_events(part, lambda _batch, offsets: rows_among(self._erased, offsets))
+            return _with_batch(part, lambda batch, at: batch.blanked(rows_among(self._erased, at)))
         return None
 
     def _blanked_effects(self, part: Record, lsn: int, effects: Effects) -> bytes:
@@ -173,7 +171,7 @@ class _After:
 
 def tail_changes(
     log: Log, segment: SegmentInfo, topic: str, digests: Mapping[bytes, int], from_lsn: int
-) -> Iterator[Step]:
+) -> Iterator[Change]:
     """Yield the changes to a segment of a saved tail, which diverged from its log at `from_lsn`.
 
     The tail's offsets and positions no longer match the log's. Events are therefore chosen by their
@@ -190,14 +188,34 @@ def tail_changes(
         if part.kind == Kind.HOLD:
             key, held = producer_records.read_hold(part)
             return msgspec.msgpack.encode((key, [without_keys(one, erased) for one in held]))
-        return _without_events(part, lambda batch, _offsets: rows_of_keys(batch, topic, erased))
+        return _with_batch(part, lambda batch, _: batch.blanked(rows_of_keys(batch, topic, erased)))
+
+    return _rewritten(log.scan(segment.start.lsn, segment.end.lsn), blanked)
+
+
+def hidden_changes(
+    log: Log, segment: SegmentInfo, offsets: PendingSet, visible: Visible
+) -> Iterator[Change]:
+    """Yield the changes that blank the hidden events at `offsets`, and the texts of their failures."""
+
+    def without_hidden(batch: EventBatch, held: Int64s) -> bytes:
+        if batch.count == 1:  # The usual record, for which arrays would be slow.
+            return batch.blanked([0] if held.item() in offsets else [])
+        is_hidden = offsets.mask(held)
+        return squeezed(batch, is_hidden) if is_hidden.any() else bytes(batch.blob)
+
+    def blanked(part: Record, _lsn: int) -> bytes | None:
+        if part.kind == Kind.FAILURE:
+            note = records.read_failure(part)
+            return None if visible.total(records.unpack_runs(note.runs)) else _without_text(note)
+        return _with_batch(part, without_hidden)
 
     return _rewritten(log.scan(segment.start.lsn, segment.end.lsn), blanked)
 
 
 def _rewritten(
     scan: Iterable[Record], blanked: Callable[[Record, int], bytes | None]
-) -> Iterator[Step]:
+) -> Iterator[Change]:
     """Yield the records that change, given the new body of each part and its record's LSN."""
     nbytes = 0
     for record in scan:
@@ -209,14 +227,13 @@ def _rewritten(
             yield None
 
 
-def _without_events(part: Record, rows: Callable[[EventBatch, Int64s], list[int]]) -> bytes | None:
-    """Blank the `rows` of a record that holds events, which are chosen by their batch and offsets."""
+def _with_batch(part: Record, changed: Callable[[EventBatch, Int64s], bytes]) -> bytes | None:
+    """Return the body of a record that holds events, with its batch `changed` given their offsets."""
     if part.kind == Kind.PUBLISH:
-        batch = records.read_batch(part)
-        return batch.blanked(rows(batch, np.arange(part.offset, part.offset + part.offsets)))
+        return changed(records.read_batch(part), np.arange(part.offset, part.offset + part.offsets))
     if part.kind == Kind.CARRY:
         carry = Carry(part)
-        blob = carry.batch.blanked(rows(carry.batch, carry.offsets))
+        blob = changed(carry.batch, carry.offsets)
         return bytes(part.body[: -len(blob)]) + blob
     return None
 

@@ -20,12 +20,21 @@ from typing import Final, TypeVar
 
 import trio
 
-from chronosdb.node.partition.erasing.blanking import Blanking, Effects, Step, tail_changes
+from chronosdb.node.partition.erasing.blanking import Blanking, Effects, tail_changes
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import LogLock
-from chronosdb.wal import DiskFull, Log, OutOfRange, SegmentCopy, SegmentInfo, WalError, layout
+from chronosdb.wal import (
+    Change,
+    DiskFull,
+    Log,
+    OutOfRange,
+    SegmentCopy,
+    SegmentInfo,
+    WalError,
+    layout,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +59,7 @@ class Remover:
         *,
         loop: CommitLoop,
         lock: LogLock,
+        rewriting: trio.Lock,
         save: Callable[[], Awaitable[None]],
         delay_ms: int,
         name: str,
@@ -61,6 +71,8 @@ class Remover:
         self._loop = loop
         #: Held for every change to the log.
         self._lock = lock
+        #: Held during a pass, because a split's copies are also removed by replacing segments.
+        self._rewriting = rewriting
         #: Writes a checkpoint.
         self._save = save
         self._delay_ms = delay_ms
@@ -84,7 +96,8 @@ class Remover:
     async def run(self, building: trio.Lock) -> None:
         """Finish the oldest erasures, or arrange to try again later."""
         try:
-            await self._pass(building)
+            async with self._rewriting:
+                await self._pass(building)
         except (OSError, WalError) as error:
             if not isinstance(error, OutOfRange):
                 logger.warning(
@@ -129,7 +142,7 @@ class Remover:
             logger.info("partition %s: the erasures up to lsn %d are finished", self._name, end_lsn)
 
     async def _rewrite(
-        self, segment: SegmentInfo, steps: Iterator[Step], building: trio.Lock
+        self, segment: SegmentInfo, steps: Iterator[Change], building: trio.Lock
     ) -> None:
         """Replace a segment with a copy that has the changes in `steps`, if there are any."""
         if (first := await self._run_steps(steps)) is None:
@@ -140,10 +153,8 @@ class Remover:
             async with self._lock:
                 copy = await self._run(log.copy_segment, segment.start.lsn)
             try:
-                await self._run_steps(_build(copy, chain([first], steps)))
-                start, stop = copy.segment.start.lsn, copy.segment.end.lsn
-                stale = [file for file in index.files if start <= file.header.start_lsn < stop]
-                await self._run(index.delete, index.remove(stale))
+                await self._run_steps(_build(copy, first, steps))
+                await self._run(index.delete, index.remove_within(copy.segment))
                 async with self._lock:
                     await self._run(log.install, copy)
             finally:
@@ -166,7 +177,7 @@ class Remover:
                     steps = tail_changes(tail, segment, self._topic, digests, tail.start_lsn)
                     if first := next(filter(None, steps), None):
                         with closing(tail.copy_segment(segment.start.lsn)) as copy:
-                            yield from _build(copy, chain([first], steps))
+                            yield from _build(copy, first, steps)
                             tail.install(copy)
 
     async def _run_steps(self, steps: Iterator[T | None]) -> T | None:
@@ -178,12 +189,6 @@ class Remover:
         return None
 
 
-def _build(copy: SegmentCopy, steps: Iterator[Step]) -> Iterator[None]:
-    """Fill a segment's copy and replace the changed records in it. Yields between steps."""
-    yield from copy.fill()
-    for step in steps:
-        if step is None:
-            yield
-        else:
-            copy.replace(*step)
-    copy.finish()
+def _build(copy: SegmentCopy, first: Change, others: Iterator[Change]) -> Iterator[None]:
+    """Write a segment's copy with some changes. Yields between steps."""
+    return (None for _ in copy.build(chain([first], others)))

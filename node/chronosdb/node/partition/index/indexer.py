@@ -45,6 +45,8 @@ class Indexers:
     def __init__(self) -> None:
         #: One file is built at a time, which bounds memory.
         self.building = trio.Lock()
+        #: One segment at a time is cleaned of a split's copies, which bounds the rate.
+        self.cleaning = trio.Lock()
         self.indexes: list[EventIndex] = []
 
     @property
@@ -63,6 +65,16 @@ class Chore(Protocol):
         """Do the work, and hold `building` for the part that needs much memory or disk space."""
 
 
+class LongChore(Protocol):
+    """Rare work on a replica's files that takes so long that indexing must go on beside it."""
+
+    def has_work(self) -> bool:
+        """Tell whether to call `run`. Asked again after `EventIndex.on_change`."""
+
+    async def run(self) -> None:
+        """Do all the work."""
+
+
 class Indexer:
     """Builds and deletes the index files of one replica."""
 
@@ -75,7 +87,9 @@ class Indexer:
         chores: Sequence[Chore] = (),
         *,
         times: LogTime,
+        long_chore: LongChore,
     ) -> None:
+        self._long_chore = long_chore
         self._times = times
         self._chores = chores
         self._threads = threads
@@ -94,16 +108,25 @@ class Indexer:
         try:
             if next(index.plans(tail=True), None):
                 self._wake.set()
-            while True:
-                times_s = [*self._retry_s.values(), *(chore.due_s() for chore in self._chores)]
-                with trio.move_on_at(min(times_s, default=inf)):
-                    await self._wake.wait()
-                await self._delete(index, index.remove_unusable())
-                tail = await self._wait_for_quiet()
-                await self._run_chores()
-                await self._catch_up(tail=tail)
+            while not self._long_chore.has_work():
+                await self._round()
+            async with trio.open_nursery() as nursery:  # Only the few replicas that need it pay.
+                while True:
+                    if not nursery.child_tasks and self._long_chore.has_work():
+                        nursery.start_soon(self._long_chore.run)
+                    await self._round()
         finally:
             self._shared.indexes.remove(index)
+
+    async def _round(self) -> None:
+        """Wait until there may be work, and do it."""
+        times_s = [*self._retry_s.values(), *(chore.due_s() for chore in self._chores)]
+        with trio.move_on_at(min(times_s, default=inf)):
+            await self._wake.wait()
+        await self._delete(self._index, self._index.remove_unusable())
+        tail = await self._wait_for_quiet()
+        await self._run_chores()
+        await self._catch_up(tail=tail)
 
     async def _run_chores(self) -> None:
         for chore in self._chores:
@@ -157,6 +180,7 @@ class Indexer:
             plan,
             may_copy=free > self._shared.nbytes,
             offset_ms=self._times.offset_ms,
+            hidden=index.hidden(),
         )
         steps = builder.steps()
         try:

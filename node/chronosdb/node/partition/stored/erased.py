@@ -12,9 +12,10 @@ from typing import TypeVar
 
 import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from chronosdb.node.partition.stored.due import Int64s
-from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.page import COUNT_BYTES, ROW_BYTES, Page
 from chronosdb.node.partition.stored.reader import Slice, page_of
 from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.sched import PendingSet
@@ -69,6 +70,36 @@ def _emptied(batch: EventBatch, rows: set[int]) -> EventBatch:
             )
         events.append(event)
     return EventBatch(encode_batch(events))
+
+
+def squeezed(batch: EventBatch, is_gone: NDArray[np.bool_]) -> bytes:
+    """Encode a batch with some events erased, at the same size, and with all their zeros in one place.
+
+    The last of those events gets the zeros as its payload. The others' bodies thus lie close together,
+    and can be read from a packed segment without unpacking the zeros.
+    """
+    count = batch.count
+    payload_len = np.array(batch.payload_len, "<u4")
+    meta_len = np.array(batch.meta_len, "<u4")
+    key_len = np.array(batch.key_len, np.int64)
+    contents = payload_len.astype(np.int64) + meta_len
+    sizes = (
+        contents + key_len + (np.frombuffer(batch.expiry_len, np.uint8) if batch.expiry_len else 0)
+    )
+    gone = contents * is_gone
+    bodies_at = len(batch.blob) - int(sizes.sum())
+    is_kept = np.tile([True, False], count).repeat(np.column_stack((sizes - gone, gone)).ravel())
+    bodies = np.frombuffer(batch.blob, np.uint8, offset=bodies_at)[is_kept].tobytes()
+    last = int(np.flatnonzero(is_gone)[-1])
+    zeros_at = int((sizes - gone)[: last + 1].sum())
+    payload_len[is_gone] = 0
+    meta_len[is_gone] = 0
+    payload_len[last] = gone.sum()
+    flags = np.array(batch.flags, np.uint8) | is_gone * np.uint8(ERASED)
+    columns = batch.due, payload_len, meta_len, batch.key_len, batch.id_len, flags
+    ids = batch.blob[COUNT_BYTES + ROW_BYTES * count : bodies_at]
+    parts = bodies[:zeros_at], bytes(payload_len.item(last)), bodies[zeros_at:]
+    return b"".join((batch.blob[:COUNT_BYTES], *map(bytes, columns), ids, *parts))
 
 
 def flagged(batch: EventBatch) -> list[int]:

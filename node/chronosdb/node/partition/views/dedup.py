@@ -113,6 +113,20 @@ class DedupIndex(View):
         """The number of message ids that no finished checkpoint has saved yet."""
         return len(self._fresh) + len(self._writing)
 
+    @property
+    def has_hidden(self) -> bool:
+        """Whether the tables may hold ids that a split has hidden. Each checkpoint drops some."""
+        return self._saved.catalog.has_hidden(self._moved())
+
+    @property
+    def has_garbage(self) -> bool:
+        """Whether the store holds replaced tables. Each checkpoint deletes some."""
+        return bool(self._saved.catalog.obsolete)
+
+    def compact(self) -> None:
+        """Have the store free the space of deleted tables now. Does blocking I/O."""
+        self._tables.compact(b"\0", b"\xff")
+
     def add(self, offsets: Mapping[bytes, int]) -> None:
         """Add new events to the dedup index, given a map from message id to offset."""
         self._fresh.update(offsets)
@@ -159,7 +173,7 @@ class DedupIndex(View):
         spans, self._passed_spans = self.endings.begin_checkpoint(cut.window_lsn)
         start = max(cut.expired_offset, catalog.retained_from)
         self._next = _Saved(catalog, self._retained(start), {})
-        puts = chain(self._rows(), ((_ENDINGS + key, value) for key, value in spans))
+        puts = chain(self._rows(self._moved()), ((_ENDINGS + key, value) for key, value in spans))
         return Changes(puts, self._garbage())
 
     def _garbage(self) -> Iterator[bytes]:
@@ -191,7 +205,7 @@ class DedupIndex(View):
         older.add_all(self._pending().between(0, start))
         return Retained(start, older)
 
-    def _rows(self) -> Iterator[tuple[bytes, bytes]]:
+    def _rows(self, hidden: PendingSet) -> Iterator[tuple[bytes, bytes]]:
         """Yield the running checkpoint's rows: new and merged tables, then the catalog.
 
         This runs in the checkpoint's thread.
@@ -202,7 +216,7 @@ class DedupIndex(View):
         offsets = iter(self._writing.values())
         while some := list(islice(ids, _HASH_BATCH)):
             parts.append(entries_of(some, islice(offsets, len(some))))
-        for key, value in catalog.advance(self._tables, np.concatenate(parts), retained):
+        for key, value in catalog.advance(self._tables, np.concatenate(parts), retained, hidden):
             yield _TABLES + key, value
         yield _TABLES, msgspec.msgpack.encode(catalog)
 

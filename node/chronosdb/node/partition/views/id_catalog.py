@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from math import ceil
 from typing import Final, NamedTuple
 
 import msgspec
@@ -58,6 +59,8 @@ class Merge(msgspec.Struct, array_like=True):
     inputs: list[Table]
     output: Table
     page: int = 0
+    #: Whether it leaves out the ids of the events that a split has hidden.
+    drops_hidden: bool = False
 
 
 class Catalog(msgspec.Struct, array_like=True):
@@ -77,10 +80,17 @@ class Catalog(msgspec.Struct, array_like=True):
     #: While ids have their own rows, as version 0.1.0 wrote them: the range of ids that this
     #: checkpoint copied into a table. Lower rows are deleted, and higher ones are not copied yet.
     legacy: tuple[bytes, bytes] | None = None
+    #: How many events were hidden when the last merge began that leaves their ids out.
+    hidden_count: int = 0
 
     def readable(self) -> list[Table]:
         """Return the tables that lookups must search."""
         return [*self.tables, *(table for merge in self.merges for table in merge.inputs)]
+
+    def has_hidden(self, hidden: PendingSet) -> bool:
+        """Tell whether further checkpoints are needed to delete the ids of `hidden` events."""
+        is_dropping = any(merge.drops_hidden for merge in self.merges)
+        return self.hidden_count != len(hidden) or is_dropping
 
     def garbage(self) -> Iterator[bytes]:
         """Yield the keys of obsolete tables that the next checkpoint must delete."""
@@ -89,17 +99,20 @@ class Catalog(msgspec.Struct, array_like=True):
                 yield from table.keys(page)
 
     def advance(
-        self, store: KeyValue, new: Entries, retained: Retained
+        self, store: KeyValue, new: Entries, retained: Retained, hidden: PendingSet
     ) -> Iterator[tuple[bytes, bytes]]:
         """Continue the merges, add a table for `new`, and yield the rows to write."""
         self.retained_from = retained.start
         left = ((table, page + _DELETE_PAGES) for table, page in self.obsolete)
         self.obsolete = [(table, page) for table, page in left if page < table.pages]
-        self._plan(retained)
+        if self.hidden_count == len(hidden):
+            self._plan(retained)
+        elif not (self.merges or self.legacy or (offsets_of(new) <= (hidden.max() or 0)).any()):
+            self._begin_without(hidden, retained)
         # Merge faster than ids arrive, so that a merge ends before the next of its size begins.
         pages = 2 + len(new) // (id_table.PAGE_BLOCKS * id_table.BLOCK_ENTRIES)
         for merge in list(self.merges):
-            yield from self._continue(store, merge, pages, retained)
+            yield from self._continue(store, merge, pages, retained, hidden)
         if len(new := retained.select(sorted_unique(new))):
             table = self._new_table(_blocks_for(len(new))).including(new)
             self.tables.append(table)
@@ -122,21 +135,37 @@ class Catalog(msgspec.Struct, array_like=True):
                     self._begin(tiers.pop(tier), retained)
         self.tables = [table for tables in tiers.values() for table in tables]
 
-    def _begin(self, inputs: list[Table], retained: Retained) -> None:
-        """Begin to merge some tables into a new one, which is sized for their unexpired ids."""
-        needed = _blocks_for(sum(map(retained.at_most, inputs)))
+    def _begin_without(self, hidden: PendingSet, retained: Retained) -> None:
+        """Begin to merge all tables into one that lacks the ids of `hidden` events.
+
+        Such an id may have had an earlier event, which must not be found in its place. So no other
+        merge drops them, and this one waits until it can take every table that has such an entry.
+        """
+        self.hidden_count = len(hidden)
+        start = min((table.start for table in self.tables), default=0)
+        stop = max((table.stop for table in self.tables), default=0)
+        if count := hidden.count_between(start, stop):
+            self._begin(self.tables, retained, share=1 - count / (stop - start))
+            self.merges[-1].drops_hidden = True
+            self.tables = []
+
+    def _begin(self, inputs: list[Table], retained: Retained, share: float = 1) -> None:
+        """Begin to merge some tables into a new one, sized for a `share` of their unexpired ids."""
+        needed = _blocks_for(ceil(share * sum(map(retained.at_most, inputs))))
         # Shrinking in steps limits the input that is read for one page of output.
-        blocks = max(needed, sum(table.blocks for table in inputs) // _FAN_IN)
+        blocks = max(1, needed, sum(table.blocks for table in inputs) // _FAN_IN)
         self.merges.append(Merge(inputs, self._new_table(blocks)))
 
     def _continue(
-        self, store: KeyValue, merge: Merge, pages: int, retained: Retained
+        self, store: KeyValue, merge: Merge, pages: int, retained: Retained, hidden: PendingSet
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a merge's next `pages` pages. After the last, retire its inputs."""
         start, merge.page = merge.page, min(merge.output.pages, merge.page + pages)
         for page in range(start, merge.page):
             parts = [table.read_overlap(store, merge.output, page) for table in merge.inputs]
             entries = retained.select(sorted_unique(np.concatenate(parts)))
+            if merge.drops_hidden:
+                entries = entries.compress(~hidden.mask(offsets_of(entries)), axis=0)
             merge.output = merge.output.including(entries)
             yield from merge.output.encode(page, entries)
         if merge.page == merge.output.pages:

@@ -1,0 +1,135 @@
+"""A packed segment takes less space, and acts like the plain one."""
+
+from random import Random
+
+import pytest
+
+from chronosdb.testing.memory_disk import MemoryDisk
+from chronosdb.wal import CorruptRecord, Draft, Log, LogCorrupt, LogOptions, layout
+from chronosdb.wal.verify import verify
+from tests.crash.watch import Tally, Watch
+
+OPTIONS = LogOptions(segment_bytes=200_000, max_record_bytes=20_000, disk_reserve_bytes=0)
+BODIES = [Random(n).randbytes(9000) for n in range(16)]
+#: What is left of them: every fourth.
+THINNED = [bytes(len(body)) if n % 4 else body for n, body in enumerate(BODIES)]
+PATH = layout.segment_path("/log", 0)
+
+
+def opened(disk, **options):
+    return Log.open(disk, "/log", OPTIONS, log_id=b"i" * 16, **options)
+
+
+def bodies(log):
+    return [bytes(record.body) for record in log.scan()]
+
+
+def rewrite(log, new, tag=None):
+    copy = log.copy_segment(0, tag=tag)
+    try:
+        list(copy.build(zip(log.scan(0, copy.segment.end.lsn), new, strict=False)))
+        log.install(copy)
+    finally:
+        copy.close()
+
+
+@pytest.fixture
+def plain():
+    log = opened(MemoryDisk())
+    for body in BODIES:
+        log.append([Draft(1, 5, [body], offsets=1)])
+    log.sync()
+    return log
+
+
+@pytest.fixture
+def log(plain):
+    rewrite(plain, THINNED, tag=4)
+    return plain
+
+
+def test_zeros_take_no_space_and_records_keep_their_places(log):
+    assert log.disk.size(PATH) < log.end_lsn / 3
+    assert log.stored_bytes == log.disk.size(PATH) - 64
+    for one in (log, opened(log.disk.copy()), opened(log.disk.copy(), writable=False)):
+        assert one.packed_with(0) == 4
+        assert bodies(one) == THINNED
+        assert one.at_offset(12).body == BODIES[12]
+    assert not verify(log.disk, "/log").problems
+
+
+def test_a_scan_that_began_in_the_former_file_goes_on(plain):
+    scan = plain.scan(read_bytes=10_000)
+    next(scan)  # Its buffer ends inside the next record.
+    rewrite(plain, THINNED, tag=4)
+    assert [bytes(record.body) for record in scan] == THINNED[1:]
+
+
+def test_a_copy_of_a_packed_segment_is_packed(log):
+    rewrite(log, [bytes(9000)])
+    assert log.packed_with(0) == 4
+    assert bodies(log) == [bytes(9000), *THINNED[1:]]
+
+
+def test_packing_needs_only_the_space_that_it_takes(plain):
+    plain.seal(0)
+    plain.disk.capacity = plain.disk.used_bytes + 10_000
+    with pytest.raises(OSError, match="No space"):
+        rewrite(plain, THINNED, tag=4)
+    assert bodies(plain) == BODIES
+    plain.disk.capacity += 40_000
+    rewrite(plain, THINNED, tag=4)
+    assert bodies(plain) == THINNED
+
+
+def scrub(log):
+    lsn = 0
+    while lsn < log.end_lsn:
+        lsn = log.scrub(lsn, log.end_lsn)
+
+
+@pytest.mark.parametrize("damage", ["flip_bit", "break_sector"])
+def test_damage_is_found_and_repaired_from_another_replica(log, damage):
+    scrub(log)
+    intact = opened(log.disk.copy())
+    getattr(log.disk, damage)(PATH, 20_000)
+    log = opened(log.disk)
+    with pytest.raises(CorruptRecord):
+        scrub(log)
+    with pytest.raises(CorruptRecord):
+        bodies(log)
+    for record in intact.scan():
+        log.repair(record.lsn, intact.raw(record.lsn, 1))
+    assert bodies(log) == THINNED
+    assert log.packed_with(0) is None
+
+
+def test_a_damaged_block_is_not_copied_as_zeros(log):
+    log.disk.break_sector(PATH, 20_000)
+    with pytest.raises(OSError, match="damaged"):
+        rewrite(log, [])
+
+
+@pytest.mark.parametrize("damage", [("flip_bit", 9), ("resize", 20_000)])
+def test_a_bad_header_or_a_short_file_is_corruption(log, damage):
+    getattr(log.disk, damage[0])(PATH, damage[1])
+    with pytest.raises(LogCorrupt):
+        opened(log.disk)
+
+
+def test_every_crash_state_of_packing_and_truncating_is_whole(plain):
+    tally = Tally()
+    allowed = [BODIES, THINNED]
+
+    def check(disk):
+        assert bodies(opened(disk)) in allowed
+        assert not [path for path in disk.files() if path.endswith(".tmp")]
+
+    with Watch(plain.disk, Random(0), tally, check, None):
+        rewrite(plain, THINNED, tag=4)
+        allowed[0] = THINNED[:9]
+        plain.truncate(plain.at_offset(9).lsn)
+    assert tally.states > 20
+    assert not tally.violations
+    plain.append([Draft(1, 6, [b"next"])])
+    assert bodies(plain) == [*THINNED[:9], b"next"]

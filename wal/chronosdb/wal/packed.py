@@ -1,0 +1,235 @@
+"""Packed segments: sealed segment files that are stored in compressed blocks (FORMAT.md).
+
+A record cannot shrink, because LSNs count its bytes. Packing frees the space of bodies that were
+replaced with zeros. Readers see the bytes of the plain file, so only this module knows the format.
+
+A packed file is never changed. Whatever has to write to a segment calls `unpack` first.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+import zlib
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, cast, final
+
+from chronosdb.wal import layout
+from chronosdb.wal.crc import crc32c
+from chronosdb.wal.disk import full_disk_is_clean
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from chronosdb.wal.disk import Disk, File
+
+    # (byte count, file position) -> bytes; short only at the end of the file
+    Pread = Callable[[int, int], bytes]
+
+_MAGIC: Final = b"CHRP"
+_VERSION: Final = 1
+# Magic, version, tag, the size of the plain file and of this one. Followed by their CRC.
+_FIELDS: Final = struct.Struct("<4sIIQQ")
+_CRC: Final = struct.Struct("<I")
+_TABLE_AT: Final = _FIELDS.size + _CRC.size
+_POSITION: Final = struct.Struct("<Q")
+_BOUNDS: Final = struct.Struct("<QQ")
+#: Reading one event takes a whole block, which is some tens of microseconds.
+BLOCK_BYTES: Final = 32 * 1024
+#: DEFLATE without a checksum, because every record has one.
+_RAW: Final = -zlib.MAX_WBITS
+_ZEROS: Final = bytes(BLOCK_BYTES)
+_PACKED_ZEROS: Final = zlib.compress(_ZEROS, 9, _RAW)
+_UNPACK_BYTES: Final = 64 * BLOCK_BYTES
+
+
+class Packing(NamedTuple):
+    """The header of a packed segment."""
+
+    #: A number that the writer has chosen, to recognize its work.
+    tag: int
+    plain_bytes: int
+    packed_bytes: int
+
+    def encode(self) -> bytes:
+        """Return the header with its checksum."""
+        fields = _FIELDS.pack(_MAGIC, _VERSION, *self)
+        return fields + _CRC.pack(crc32c(fields))
+
+
+def read_packing(pread: Pread) -> Packing | None:
+    """Return a segment file's packing, or None if it is plain.
+
+    A file with a damaged header passes for a plain one, whose header is then found to be corrupt.
+    """
+    raw = _read_twice(pread, _TABLE_AT, 0)
+    if len(raw) < _TABLE_AT:
+        return None
+    packing = Packing(*_FIELDS.unpack_from(raw)[2:])
+    return packing if packing.encode() == raw else None
+
+
+@final
+class PackedReader:
+    """Reads the plain bytes of a packed segment. Any thread may use it.
+
+    A damaged block reads as zeros, which are no valid records, so that it is found and repaired like
+    any other corruption. With `strict`, it raises OSError instead.
+    """
+
+    def __init__(self, pread: Pread, packing: Packing, *, strict: bool = False) -> None:
+        self._pread = pread
+        self._size = packing.plain_bytes
+        self._strict = strict
+        #: The block that was read last, and its number.
+        self._last = b"", -1
+
+    def pread(self, n: int, pos: int) -> bytes:
+        """Read `n` bytes at `pos`; return fewer only at the end of the plain file."""
+        stop = min(pos + n, self._size)
+        pieces = []
+        while pos < stop:
+            number, at = divmod(pos, BLOCK_BYTES)
+            pieces.append(self._block(number)[at : at + stop - pos])
+            pos += BLOCK_BYTES - at
+        return b"".join(pieces)
+
+    def _block(self, number: int) -> bytes:
+        block, last = self._last
+        if number == last:
+            return block
+        size = min(BLOCK_BYTES, self._size - number * BLOCK_BYTES)
+        block = self._inflate(number)
+        if len(block) == size:
+            self._last = block, number
+            return block
+        if self._strict:
+            raise OSError(errno.EIO, f"block {number} of a packed segment is damaged")
+        return bytes(size)
+
+    def _inflate(self, number: int) -> bytes:
+        """Return a block's plain bytes, or others if it is damaged."""
+        bounds = _read_twice(self._pread, _BOUNDS.size, _TABLE_AT + _POSITION.size * number)
+        with suppress(struct.error, zlib.error, OverflowError):
+            start, stop = _BOUNDS.unpack(bounds)
+            if 0 < stop - start < 2 * BLOCK_BYTES and stop < 2 * self._size + BLOCK_BYTES:
+                packed = _read_twice(self._pread, stop - start, start)
+                return (
+                    _ZEROS
+                    if packed == _PACKED_ZEROS
+                    else zlib.decompress(packed, _RAW, BLOCK_BYTES)
+                )
+        return b""
+
+
+@final
+class PackedWriter:
+    """Writes a packed segment, given the bytes of the plain one in order. Methods raise OSError."""
+
+    def __init__(self, file: File, tag: int, plain_bytes: int) -> None:
+        self._file = file
+        self._tag = tag
+        self._plain_bytes = plain_bytes
+        blocks = -(-plain_bytes // BLOCK_BYTES)
+        #: The position of each block, and then that of the next one.
+        self._table = [_TABLE_AT + _POSITION.size * (blocks + 1)]
+        self._rest = b""
+        self._added = 0
+
+    @property
+    def file_bytes(self) -> int:
+        """The size of the file so far."""
+        return self._table[-1]
+
+    def add(self, plain: bytes) -> None:
+        """Add the next bytes, and write the blocks that they complete."""
+        self._added += len(plain)
+        data = self._rest + plain
+        stop = (
+            len(data) if self._added == self._plain_bytes else len(data) - len(data) % BLOCK_BYTES
+        )
+        self._rest = data[stop:]
+        position = self.file_bytes
+        blocks = []
+        for at in range(0, stop, BLOCK_BYTES):
+            block = data[at : at + BLOCK_BYTES]
+            blocks.append(_PACKED_ZEROS if block == _ZEROS else zlib.compress(block, 1, _RAW))
+            self._table.append(self.file_bytes + len(blocks[-1]))
+        if blocks:
+            self._file.pwrite([b"".join(blocks)], position)
+
+    def finish(self) -> Packing:
+        """Write the header and the table, once all bytes are added. The caller syncs the file."""
+        assert self._added == self._plain_bytes
+        packing = Packing(self._tag, self._plain_bytes, self.file_bytes)
+        self._file.pwrite([packing.encode(), b"".join(map(_POSITION.pack, self._table))], 0)
+        return packing
+
+
+@final
+class _PackedFile:
+    """An open packed segment, with the reading half of `File`."""
+
+    def __init__(self, file: File, packing: Packing, *, strict: bool) -> None:
+        self.is_scarce = file.is_scarce
+        self.fd = -1
+        self.pread = PackedReader(file.pread, packing, strict=strict).pread
+        self.size = lambda: packing.plain_bytes
+        self.close = file.close
+
+
+def open_segment(disk: Disk, path: str, *, strict: bool = False) -> File:
+    """Open a segment file for reading its plain bytes, whether or not it is packed."""
+    return as_plain(disk.open(path, create=False, writable=False), strict=strict)
+
+
+def as_plain(file: File, *, strict: bool = False) -> File:
+    """Return an open segment file as one that has its plain bytes, and is only to be read."""
+    packing = read_packing(file.pread)
+    return file if packing is None else cast("File", _PackedFile(file, packing, strict=strict))
+
+
+def packing_of(disk: Disk, path: str) -> Packing | None:
+    """Return the packing of the segment file at `path`, or None if it is plain."""
+    with closing(disk.open(path, create=False, writable=False)) as file:
+        return read_packing(file.pread)
+
+
+def unpack(disk: Disk, path: str) -> None:
+    """Replace a packed segment with its plain form, atomically and durably. Leave a plain one.
+
+    Raises:
+        DiskFull: nothing changed.
+        OSError: the file is in either form.
+    """
+    if packing_of(disk, path) is None:
+        return
+    temporary = f"{path}.plain{layout.TEMPORARY_SUFFIX}"
+    with full_disk_is_clean(f"unpack {path}"):
+        try:
+            _write_plain(disk, path, temporary)
+            disk.rename(temporary, path)
+        except OSError:
+            with suppress(OSError):
+                disk.unlink(temporary)
+            raise
+    disk.fsync_dir(layout.parent(path))
+
+
+def _write_plain(disk: Disk, path: str, target: str) -> None:
+    with closing(open_segment(disk, path)) as source, closing(disk.open(target, True)) as file:
+        file.truncate(0)
+        for at in range(0, source.size(), _UNPACK_BYTES):
+            file.pwrite([source.pread(_UNPACK_BYTES, at)], at)
+        file.fdatasync()
+
+
+def _read_twice(pread: Pread, n: int, pos: int) -> bytes:
+    """Read bytes, or return none if they lie in a bad sector. One EIO may be transient."""
+    for _ in range(2):
+        try:
+            return pread(n, pos)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+    return b""
