@@ -51,6 +51,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("catch-up --events 1000 --case local", "in sync s"),
         ("scale --count 8 --seconds 1", "transfer s"),
         ("rebalance --count 8 --members 1", "node restarted s"),
+        ("split --events 1000 --case split", "short job max s"),
         ("connections --count 200 --seconds 1", "p99 ratio"),
         ("fleet --count 100", "publish max ms"),
         ("limits --percent 1", "start s"),
