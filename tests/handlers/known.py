@@ -26,9 +26,6 @@ KNOWN = (
         ("counts_are_exact",),
         ("upcoming", "after a split"),
     ),
-    Known("Events expire while a split waits", _WAITS, ("during a split", "expired")),
-    Known("A split stops all groups until the longest job has ended", _WAITS, ("during a split",)),
-    Known("A split is given up beside a long job", ("operations_succeed",), ("split",)),
     Known(
         "A Kafka producer loses deduplication and key order in a split",
         ANY,

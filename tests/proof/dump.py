@@ -39,7 +39,7 @@ _OPTIONS: Final = LogOptions()
 #: "entrances" has clients that the history does not record, and its own checks.
 UNDUMPED_TOPICS: Final = frozenset({"people", "people.dlq", "balances", "entrances", "growing"})
 #: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
-#: changes no delivery, and a ROSTER is judged by the second starts that it prevents.
+#: changes no delivery, and ROSTER and LOANS are judged by the second starts that they prevent.
 _BOOKKEEPING: Final = {
     Kind.ERASE,
     Kind.KEEP,
@@ -49,6 +49,7 @@ _BOOKKEEPING: Final = {
     Kind.RECEIVED,
     Kind.RELAYED,
     Kind.ROSTER,
+    Kind.LOANS,
     Kind.SEAL,
     Kind.CLOCK,
 }

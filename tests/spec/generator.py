@@ -452,7 +452,7 @@ class Generator:
 
     def _split(self):
         choice = self._splits.choice
-        return {"via": choice(_CALLS), "factor": choice((2, 2, 4)), "waits": choice((1, 1, 0)) > 0}
+        return {"via": choice(_CALLS), "factor": choice((2, 2, 4))}
 
     def _step_clock(self):
         partition = self._aside.randrange(len(self._model.logs))

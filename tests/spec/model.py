@@ -778,15 +778,19 @@ class Model:
                     outcome.attempt = outcome.logged_attempt
                     outcome.state = "waiting" if outcome.attempt == 1 else "retrying"
 
-    def split(self, factor):
+    def split(self, factor, running):
         """Multiply the partitions, which changes only the events' partition numbers (I33).
 
-        An event goes to its new home. One that a Kafka producer has placed elsewhere stays.
+        An event goes to its new home. One that a Kafka producer has placed elsewhere stays. The
+        `running` pairs of group and event go on, and their attempts are logged.
         """
+        for name, event in running:
+            outcome = self.groups[name].outcomes[event]
+            outcome.logged_attempt = outcome.attempt
         before = len(self.logs)
         after = before * factor
         for partition in range(before):
-            self.change_leader(partition, (), is_orderly=True)
+            self.change_leader(partition, running, is_orderly=True)
         for group in self.groups.values():
             group.served = {
                 (n, key): True for p, key in group.served for n in range(p, after, before)

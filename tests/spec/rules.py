@@ -319,39 +319,38 @@ class Rules:
     async def schedule(self, **arguments):
         await self._schedules.change(**arguments)
 
-    async def split(self, via, factor, waits=True):
-        """Multiply the partitions. Running events must end first, or the split is given up (I33)."""
+    async def split(self, via, factor):
+        """Multiply the partitions. Running events go on, and can be settled as before (I33)."""
         model = self.model
         count = len(model.logs) * factor
         if model.max_pending or model.effects or count > MAX_PARTITIONS:
             return
-        if model.now < model.leases_unknown_until:
-            return  # The split would wait until then.
+        if model.now < model.leases_unknown_until or self._has_loans():
+            return  # The split would wait for that to end.
         self._cover("split", model.events)
         await self.world.revive()
-        running = [(g.name, one) for g in model.groups.values() for one in model.running(g)]
-        gives_up = bool(running) and not waits
-        await self._via(via).begin_split(count, 1 if gives_up else 60)
-        if running:
-            await trio.sleep(3 if gives_up else 1)
-            expect(
-                "split", await self._via(via).split_phase(), "failed" if gives_up else "draining"
-            )
-        if gives_up:
-            return
-        for name, event in running:
-            await self._consumers[name].ack(self.held.pop((name, event)))
-            model.ack(model.groups[name], event)
+        await self._via(via).begin_split(count, 1)
 
         async def is_done():
             expect("split", await self._via(via).split_phase(), "done")
 
         await eventually(is_done)
         await self.world.steady()
-        model.split(factor)
-        self.held.clear()  # Their leases have ended, and a late ack names the former partition.
+        running = await self._resume_all()
+        await trio.sleep(0.5)  # Subscribers report their leases.
+        model.split(factor, running)
+        # The handler of an erased event may go on, but no partition has its lease.
+        self.held = {place: got for place, got in self.held.items() if not place[1].erased}
         self._epochs = await self.world.epochs()
         await self._schedules.split(factor)
+
+    def _has_loans(self):
+        """Tell whether an event is running that a split has moved since its delivery."""
+        return any(
+            got.partition != event.partition
+            and self.model.groups[name].outcomes[event].state == "running"
+            for (name, event), got in self.held.items()
+        )
 
     # ---- groups ------------------------------------------------------------------------------
 

@@ -100,6 +100,7 @@ class GroupQueue:
         "_retries",
         "_returned_end",
         "_unparked",
+        "borrowed",
         "policy",
         "present",
         "suspects",
@@ -117,6 +118,8 @@ class GroupQueue:
         self.policy = policy
         #: The members that can extend leases; None means all. May be replaced at any time.
         self.present: Collection[int] | None = None
+        #: The members' leases on events of other queues, which count as theirs here too.
+        self.borrowed: LeaseTable | None = None
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
         #: Fresh and waiting events that are not delivered, because a consumer may still hold them
@@ -514,6 +517,8 @@ class GroupQueue:
     def watch_members(self, callback: Callable[[int], None] | None) -> None:
         """Have `callback` called with a consumer whenever one of its leases has ended."""
         self._leases.on_member_freed = callback
+        if self.borrowed is not None:
+            self.borrowed.on_member_freed = callback
 
     def set_retries_back(self, by_ms: int, now_ms: int) -> RetryRows:
         """Move retries earlier after the wall clock jumped back by `by_ms`.
@@ -527,7 +532,10 @@ class GroupQueue:
 
     def allow_renewals(self, monotonic_ms: int) -> None:
         """Give every lease at least half an ack timeout more, after renewals were impossible."""
-        self._leases.postpone(monotonic_ms + self.policy.ack_timeout_ms // 2)
+        deadline_ms = monotonic_ms + self.policy.ack_timeout_ms // 2
+        self._leases.postpone(deadline_ms)
+        if self.borrowed is not None:
+            self.borrowed.postpone(deadline_ms)
 
     def release(self, member: int, now_ms: int) -> list[Run]:
         """End the leases of a consumer that left, and queue its events for immediate redelivery.
@@ -557,6 +565,8 @@ class GroupQueue:
 
     def in_flight(self, member: int) -> int:
         """Count the events that are leased to the consumer `member` and await its ack."""
+        if self.borrowed is not None:
+            return self._leases.in_flight(member) + self.borrowed.in_flight(member)
         return self._leases.in_flight(member)
 
     def next_event_ms(self, now: Instant) -> int | None:

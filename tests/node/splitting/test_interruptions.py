@@ -43,8 +43,8 @@ async def test_a_split_is_refused_without_disk_space(clock):
             await db.split_topic("t", 2)
 
 
-async def test_a_long_job_makes_the_split_give_up(site):
-    async with site() as (nodes, db):
+async def test_a_long_job_that_could_not_be_resumed_makes_the_split_give_up(site):
+    async with site(lease_grace_ms=0) as (nodes, db):
         await fill(db, "job")
         before = list(map(folders, nodes))
         async with db.consume("t", group="g", mode="shared") as events:
@@ -105,7 +105,7 @@ async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clo
 
 
 async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
-    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+    async with cluster(clock, lease_grace_ms=0) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
         leader, stale = (name for name in nodes.nodes if name != controller)

@@ -70,6 +70,8 @@ class Transactions:
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
         routed, dropped, targets = await self._routed(leader, effects)
+        if targets:  # A partition can be sealed only with an empty outbox.
+            targets.append(self._broker.topic(leader.id.topic))
 
         async def commit(fired: FiredEvents) -> CommitResult:
             submit = partial(leader.commit, Transaction(request_id, routed, inputs), fired)

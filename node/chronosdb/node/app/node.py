@@ -94,6 +94,7 @@ from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.timekeeper import TimeOptions
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
+from chronosdb.node.splitting.loans import LoanCollector
 from chronosdb.node.splitting.participant import Participant
 from chronosdb.node.splitting.splits import Splits
 from chronosdb.node.tls.node_tls import NodeTls
@@ -371,8 +372,10 @@ class Node:
         )
         opener.context = partial(partition_context, mode.metadata, backend.consumers.grace_rules)
         clock.on_step.append(broker.review_times)
-        _install_hooks(backend, settings, enforcer, server)
-        return [retention.run, settings.run, enforcer.run, backend.kafka_transactions.run]
+        loans = LoanCollector(broker, backend.consumers)
+        _install_hooks(backend, settings, enforcer, loans, server)
+        parts = retention, settings, enforcer, backend.kafka_transactions, loans
+        return [part.run for part in parts]
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -534,6 +537,7 @@ def _install_hooks(
     backend: Backend,
     settings: LiveSettings,
     enforcer: ControlEnforcer,
+    loans: LoanCollector,
     server: Server,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
@@ -546,6 +550,7 @@ def _install_hooks(
         backend.kafka_transactions.watch(partition)
         settings.add(partition)
         enforcer.led(partition)
+        loans.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:

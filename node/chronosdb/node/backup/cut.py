@@ -9,6 +9,9 @@ the second write without the first:
 - A redrive moves an event the other way, which needs the opposite order. So both ends are chosen
   again until no redrive happened in between.
 
+Likewise, a partition settles an event that it has lent to its parent after the parent has committed
+the job's transaction. So the ends of a topic's later partitions are chosen first.
+
 A restored node may repeat such a publish. It uses the same message id, and is deduplicated.
 
 Transactions relay effects between any two partitions, in both directions, so no order suits them.
@@ -165,7 +168,7 @@ async def _describe(source: BackupSource, topics: Sequence[TopicInfo]) -> dict[L
     ranges = {}
     for topic in topics:
         with suppress(NotFound):  # `take_cut` checks that the topic really was deleted.
-            for log in _logs([topic]):
+            for log in reversed(_logs([topic])):
                 ranges[log] = await source.describe(log)
     return ranges
 

@@ -56,6 +56,8 @@ PULL: Final = Traffic(64, per_node=True)
 QUOTA: Final = Traffic(32, per_node=True, timeout_ms=1000, times_queue=True)
 #: The effects of committed transactions.
 RELAY: Final = Traffic(64, per_node=True)
+#: Waits for the jobs that were running at a split.
+LOANS: Final = Traffic(32, per_node=True)
 
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})

@@ -168,7 +168,7 @@ class Consumers:
         """
         opened = await self._create(topic, group, mode, start)
         for partition in opened:
-            self._open_group(partition, group, mode)
+            self.open_group(partition, group, mode)
         return opened
 
     async def create(self, topic: str, group: str, mode: str, start: str | int) -> list[int]:
@@ -199,7 +199,8 @@ class Consumers:
                     break
         return [p for p in self._led_of(topic) if group in p.groups]
 
-    def _open_group(self, partition: Partition, group: str, mode: str) -> None:
+    def open_group(self, partition: Partition, group: str, mode: str) -> None:
+        """Open a group in one partition that has it, with or without members."""
         policy = self._broker.retry_policy(partition.id.topic)
         partition.deliveries.open_group(group, policy, mode=mode)
         self.on_opened(partition, group)
@@ -391,7 +392,7 @@ class Consumers:
             elif self._groups.get(key) is group and self._leads(partition):
                 # If the topic was just deleted, the group is about to be dropped.
                 with suppress(NotFound):
-                    self._open_group(partition, key[1], group.mode)
+                    self.open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group, changed=[partition.id.partition])
                     partition.deliveries.group(key[1]).greet(group.members.values())

@@ -315,11 +315,21 @@ class Partition:
 
     def unknown_leases(self, ack_timeout_ms: Callable[[str], int]) -> str:
         """Say which group may hold leases that this leader does not know; "" if none may."""
+        if lending := self.lending():
+            return f"group {lending[0]!r} has events that have been running since the last split"
         fired = RunSet([(0, self.end_position)] if self.end_position else [])
         for name in self._state.groups:
             if self.withdrawals.unknown_for_ms(name, fired, ack_timeout_ms(name)):
                 return f"group {name!r} may have running events from before a change of leader"
         return ""
+
+    def lending(self) -> list[str]:
+        """Return the groups that have lent events to this partition's parent."""
+        return [
+            name
+            for name, saved in self.groups.items()
+            if saved.loans and saved.loans.lent and saved.loans.parent != self.id.partition
+        ]
 
     def hurry_acks(self) -> None:
         """Commit the acks that would otherwise wait for the partition's next write."""

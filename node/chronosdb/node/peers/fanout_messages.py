@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from chronosdb.node.peers.kafka_messages import FindUnstable, HoldItems, RelayItems
-from chronosdb.node.peers.split_messages import SplitSurvey, SurveySplit
+from chronosdb.node.peers.split_messages import AskLoans, PassAck, SplitSurvey, SurveySplit
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
     StatelessRequest,
@@ -526,6 +526,7 @@ class AskQuota(m.Call[QuotaGranted], frozen=True, array_like=True, tag=372):
 #: The requests that are sent to a partition's leader. They declare their responses.
 _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
+    AskLoans,
     AskQuota,
     CheckRuns,
     EraseKey,
@@ -536,6 +537,7 @@ _ROUTED: Final = (
     HoldItems,
     RelayItems,
     ListLastLetters,
+    PassAck,
     PublishOccurrence,
     ForwardPublish,
     ForwardTransact,

@@ -1,10 +1,24 @@
-"""The peer messages with which the Raft leader follows a split. They need feature level 5."""
+"""The peer messages of a split. They need feature level 5, and those about loans level 6."""
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated, Literal
 
-from chronosdb.wire.messages import Count, Message, Name, PartitionId
+from msgspec import Meta, Struct
+
+from chronosdb.wire.limits import MAX_DELAY_MS
+from chronosdb.wire.messages import (
+    Call,
+    Count,
+    Done,
+    ErrorTrace,
+    Message,
+    Millis,
+    Name,
+    PartitionId,
+    Reason,
+    WorkerInfo,
+)
 
 
 class SurveySplit(Message, frozen=True, array_like=True, tag=584):
@@ -60,3 +74,49 @@ class SplitSurvey(Message, frozen=True, array_like=True, tag=585):
     effects: str
     #: Which group may hold leases that its leader on this node does not know; empty if none may.
     unknown_leases: str
+
+
+class EndedLoan(Struct, frozen=True, array_like=True):
+    """The fields of a `LoanEnd`, and the cause of a failure if the parent still knows that."""
+
+    start: Count
+    stop: Count
+    attempt: Annotated[int, Meta(ge=1, lt=2**16)]
+    how: Literal["acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected"]
+    delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None = None
+    reason: Reason = ""
+    error: ErrorTrace | None = None
+    worker: WorkerInfo | None = None
+
+
+class LoansEnded(Message, frozen=True, array_like=True, tag=587):
+    """Some of the events whose leases have ended."""
+
+    ends: list[EndedLoan]
+
+
+class AskLoans(Call[LoansEnded], frozen=True, array_like=True, tag=586):
+    """Ask a parent partition what became of lent events. It waits briefly for one to end."""
+
+    level = 6
+
+    topic: Name
+    partition: PartitionId
+    #: The partition count that the lender knows. A parent from before the split must not answer.
+    partitions: Count
+    group: Name
+    #: Ranges of positions, as in `Ack`.
+    runs: memoryview
+
+
+class PassAck(Call[Done], frozen=True, array_like=True, tag=588):
+    """Pass on an ack that has reached a parent partition without a lease; see `AskLoans`."""
+
+    level = 6
+
+    topic: Name
+    partition: PartitionId
+    partitions: Count
+    group: Name
+    runs: memoryview
+    since_ms: Millis

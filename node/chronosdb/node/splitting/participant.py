@@ -257,7 +257,9 @@ class Participant:
             index = partition.id.partition
             if self._broker.leading(job.topic, index) is not partition:
                 continue
-            obstacle = "" if standstill.log_end else standstill.obstacle()
+            obstacle = (
+                "" if standstill.log_end else standstill.obstacle(is_sealing=job.topic.is_sealing)
+            )
             if obstacle:
                 standstill.empty_buffers()
             elif seal:

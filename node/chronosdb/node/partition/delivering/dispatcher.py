@@ -16,13 +16,15 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.partition.delivering import lent
+from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
-from chronosdb.node.partition.delivering.group import Group, ignore
+from chronosdb.node.partition.delivering.group import Group, PassOn, ignore
 from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
@@ -145,6 +147,8 @@ class Dispatcher:
         )
         #: Called with each group that is opened, before its first delivery.
         self.on_open: Callable[[Group], None] = lambda _group: None
+        #: See `Group.pass_on`. Set it before any group is opened.
+        self.pass_on: PassOn | None = None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
         self._host = self._new_host(on_dead_letters, record_bytes)
@@ -198,7 +202,7 @@ class Dispatcher:
         self._active.clear()
         self._committer.listeners.clear()
         self._committer.on_fired = lambda: None
-        del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open
+        del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open, self.pass_on
 
     def wake(self) -> None:
         """Schedule a turn for every active group, because there may be events to deliver."""
@@ -245,8 +249,7 @@ class Dispatcher:
             group.reset_ms = self._fork.reset_ms(saved.since_ms)
             group.grace_rules = self.grace_rules
             group.led_ms = self._note_leading()
-            if group.is_recovered and saved.roster is not None:
-                group.grace.begin(saved.roster, self._recovered_end)
+            self._recover_leases(group)
             self._groups[name] = group
             self._active.pop(name, None)
             # Skip the events that retention has deleted here. Each replica deletes on its own, so
@@ -256,6 +259,21 @@ class Dispatcher:
             self.on_open(group)
         else:
             group.set_policy(policy)
+
+    def _recover_leases(self, group: Group) -> None:
+        """Prepare a new group for the leases of a former leader, and for those of a split."""
+        saved = group.saved
+        loans = saved.loans
+        group.pass_on = self.pass_on
+        if loans is not None and loans.parent == self._partition and loans.borrowed:
+            group.borrowed = Borrowed(group.host, group.name, saved)
+            group.queue.borrowed = group.borrowed.leases
+        if group.is_recovered and saved.roster is not None:
+            group.grace.begin(saved.roster, self._recovered_end)
+        if loans is not None:
+            if loans.parent != self._partition:
+                lent.lease_to_parent(group, loans.lent)
+            group.grace.review()
 
     def generation(self, name: str) -> int:
         """Return the number that a group's deliveries carry, and that acks must repeat (I29).
@@ -534,6 +552,8 @@ class Dispatcher:
         due_ms = queue.next_event_ms(now)
         if due_ms is not None and due_ms <= now.wall_ms:
             group.expire(now)
+        if group.borrowed:
+            group.borrowed.expire(group.pool.members, group.grace.is_lost)
         if self.sender.send(group, now):
             return True
         if group.gate is not None:
@@ -542,7 +562,7 @@ class Dispatcher:
             self._request_returns(group, now)
         else:
             group.return_requests.due_ms = None
-        if not group.pool.members and not queue.leased:
+        if not group.pool.members and not queue.leased and not group.borrowed:
             del self._active[group.name]
         elif (due_ms := queue.next_event_ms(now)) is not None:
             self._agenda.at(due_ms, group.host.wake)

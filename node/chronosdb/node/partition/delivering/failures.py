@@ -28,6 +28,11 @@ class Cause(NamedTuple):
     counts: bool = True
     #: The member that held the events, if they all had the same one.
     member: Member | None = None
+    #: The process that had them, if its member belongs to another partition.
+    worker: WorkerInfo | None = None
+
+
+TIMED_OUT: Final = Cause("ack timeout")
 
 
 class FailureWriter:
@@ -61,7 +66,9 @@ class FailureWriter:
         for failure in failures:
             member = by_id.get(failure.member)
             worker = None if member is None else member.holder(self._partition, failure.position)
-            alike[worker, failure.attempt].add(failure.position, failure.position + 1)
+            alike[worker or cause.worker, failure.attempt].add(
+                failure.position, failure.position + 1
+            )
         for (worker, attempt), positions in alike.items():
             runs = list(positions)
             details = attempt, cause.reason, cause.counts, cause.error, worker

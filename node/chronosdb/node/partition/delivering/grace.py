@@ -20,12 +20,13 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
+from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
@@ -40,6 +41,7 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.sched import GroupQueue, Instant, KeyLimiter, Lease, RunSet, Stage
+from chronosdb.wire.limits import MAX_EXTEND_MS
 
 #: The default of `reconnect_grace`.
 RECONNECT_MS: Final = 500
@@ -77,8 +79,9 @@ class _Group(Protocol):
     generation: int
     settings: Mapping[str, int]
     limiter: KeyLimiter | None
+    borrowed: Borrowed | None
 
-    def ack(self, runs: Iterable[Run], outcome: Outcome, *, member: int) -> None: ...
+    def ack(self, runs: Sequence[Run], outcome: Outcome, *, member: int) -> None: ...
     def release(self, member: Member, *, orderly: bool) -> None: ...
     def resumed(self, member: Member) -> None: ...
 
@@ -141,9 +144,12 @@ class Grace:
         self._until_ms = begun_ms + self._rules.grace_ms
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
             # A client that pulls over HTTP need not call again before its lease ends, so wait that
-            # long.
+            # long. A split also honours the extensions beyond an ack timeout.
             ends_ms = now.to_monotonic(roster.handover.pulled_until_ms)
-            latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
+            is_split = self._group.borrowed or self._group.saved.lent
+            latest_ms = begun_ms + (
+                MAX_EXTEND_MS if is_split else self._queue.policy.ack_timeout_ms
+            )
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.generation != self._group.generation:
             self._until_ms = self._led_ms  # The log has forked since, so no lease can be resumed.
@@ -234,11 +240,15 @@ class Grace:
         for start, stop in runs:
             if start < fired:
                 self._queue.resume(start, min(stop, fired), lease, replaces)
+                if self._group.borrowed:
+                    self._group.borrowed.resume(start, stop, lease, replaces)
         self._group.resumed(member)
         self.review()
 
     def review(self) -> None:
         """Stop withholding once no member is awaited, or every event is accounted for."""
+        if not self._awaited and not self._is_closed and self._group.borrowed:
+            self._group.borrowed.end_unreported()
         if self._is_withholding and not (self._awaited and self._queue.withheld):
             self._is_withholding = False
             self._queue.end_withholding()
@@ -274,6 +284,15 @@ class Grace:
         # If `lease_grace` is set to zero or nearly, it limits this wait too.
         return min(reconnect_ms, rules.grace_ms) if rules.grace_ms < RECONNECT_MS else reconnect_ms
 
+    def resumable(self) -> RunSet | None:
+        """Return the unfinished events that are leased, if the next leader can resume them all."""
+        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
+        holders = (self._members.get(lease.member) for *_, lease in pieces)
+        can_report = all(member is not None and member.entry != LEGACY for member in holders)
+        if pieces and not (can_report and self._rules.grace_ms and len(pieces) <= RECORD_ROWS):
+            return None
+        return RunSet(piece[:2] for piece in pieces if self._queue.is_open(*piece[:2]))
+
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others.
 
@@ -284,7 +303,11 @@ class Grace:
         now = self._host.clock.instant()
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
         runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
-        holders = self._awaited.copy() if self._queue.withheld else set()
+        is_awaiting = bool(self._queue.withheld)
+        if borrowed := self._group.borrowed:
+            pieces += borrowed.leases.following(0, RECORD_ROWS + 1)
+            is_awaiting |= borrowed.is_unreported
+        holders = self._awaited.copy() if is_awaiting else set()
         pulled_until_ms = 0
         if PULLERS in holders:
             pulled_until_ms = now.to_wall(self._until_ms)

@@ -6,15 +6,17 @@ request with an outdated generation has no effect.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from itertools import starmap
+from typing import Final, TypeAlias
 
 from chronosdb.node.partition.delivering import isolation
+from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.failures import Cause
+from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
@@ -23,7 +25,7 @@ from chronosdb.node.partition.delivering.overtaking import OvertakingWatch
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
 from chronosdb.node.partition.reading.group_reader import GroupReader
-from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
+from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
@@ -41,6 +43,8 @@ from chronosdb.sched import (
     RunSet,
     Stage,
 )
+from chronosdb.sched.lease import Piece
+from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
 
@@ -57,8 +61,14 @@ _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 _RETURN_MS: Final = 200
 #: An id that no member has.
 _FORMER_HOLDER: Final = 0
+#: Another, which holds the events that are lent to the parent partition; see `lent.py`.
+PARENT: Final = -1
+#: How a release ends a loan, if its cause alone decides that.
+_LOAN_ENDINGS: Final[dict[str, LoanEnding]] = {"crashed": "crashed", "interrupted": "interrupted"}
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
+
+PassOn: TypeAlias = Callable[["Group", Sequence[Run], Outcome, ChronosError | None], None]
 
 
 @dataclass(slots=True, weakref_slot=True)
@@ -109,6 +119,11 @@ class Group:
     #: Both are None until the group has sent events to a worker.
     slot_keeper: SlotKeeper | None = None
     overtaking: OvertakingWatch | None = None
+    #: None unless it has opened with leases on events that a split has moved away.
+    borrowed: Borrowed | None = None
+    #: None unless the partition has been split. It then takes the result of an ack that has come
+    #: without a lease, and passes that ack to the partitions which may have its events now.
+    pass_on: PassOn | None = None
     #: The arguments for creating `grace`. That is done on first use, so an idle group saves the
     #: memory.
     grace_rules: GraceRules = field(init=False)
@@ -169,6 +184,8 @@ class Group:
     def close(self, *, moves: bool = False) -> None:
         """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
         self.grace.close()
+        if self.borrowed is not None:
+            self.borrowed.close()
         if self.slot_keeper is not None:
             self.slot_keeper.close()
             self.slot_keeper = None
@@ -383,9 +400,15 @@ class Group:
     ) -> bool:
         """Call `resume` for one event, and return whether that changed its lease."""
         run = position, position + 1
-        before = self.queue.leases(*run)
+        before = self._leases(position)
         self.resume(member, [run], attempt, since_ms, stage)
-        return self.queue.leases(*run) != before
+        return self._leases(position) != before
+
+    def _leases(self, position: int) -> list[Piece]:
+        """Return the lease on an event of this partition, or on a borrowed one."""
+        if self.borrowed and position in self.borrowed.positions:
+            return self.borrowed.leases.overlaps(position, position + 1)
+        return self.queue.leases(position, position + 1)
 
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
@@ -410,12 +433,14 @@ class Group:
         if self.overtaking is not None:
             self.overtaking.remove(member)
         now_ms = self.host.clock.now_ms()
+        if self.borrowed:
+            self.borrowed.release(member.id, has_crashed=member.cooperative and not orderly)
         if orderly or not member.cooperative:
             self.queue.release(member.id, now_ms)
         else:
             failures = self.queue.crash(member.id, now_ms, self.host.unit())
             with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
-                self._failed(failures, Cause(_CRASHED, member=member), ignore)
+                self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
         self.host.wake()
 
     def requeue(
@@ -439,10 +464,12 @@ class Group:
         now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
         for run in runs:
+            if self.borrowed:
+                self.borrowed.requeue(member.id, run, attempt, _LOAN_ENDINGS.get(cause))
             if cause == "crashed":
                 unit = self.host.unit()
                 failures = self.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
-                self._failed(failures, Cause(_CRASHED, member=member), ignore)
+                self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
             else:
                 counts = True if cause == "interrupted" else None
                 self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
@@ -456,6 +483,8 @@ class Group:
         """Requeue events that are known not to have started, keeping their attempt number."""
         now_ms = self.host.clock.now_ms()
         for run in runs:
+            if self.borrowed:
+                self.borrowed.requeue(member.id, run, attempt, "unstarted")
             self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
         self.host.wake()
 
@@ -468,7 +497,7 @@ class Group:
 
     def ack(
         self,
-        runs: Iterable[Run],
+        runs: Sequence[Run],
         outcome: Outcome,
         since_ms: int = 0,
         member: int | None = None,
@@ -482,9 +511,36 @@ class Group:
         """
         end = self.host.committer.end_position if self.is_recovered else 0
         self.pool.note_finished(member)
-        acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
+        runs = runs if self._is_current(since_ms) else ()
+        if self.pass_on is None:
+            acked = self._acked(runs, end, member)
+        else:
+            acked, outcome = self._acked_in_parent(runs, end, member, outcome)
         # In a keyed group the key's next event waits for this commit, so the ack is always urgent.
         self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
+
+    def _acked_in_parent(
+        self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
+    ) -> tuple[list[Run], Outcome]:
+        """Do as `_acked`, for events that may have moved. Also return the new `outcome`."""
+        assert self.pass_on is not None
+        borrowed = self.borrowed.positions if self.borrowed else NO_RUNS
+        expected = sum(last - first for run in runs for first, last in borrowed.gaps(*run))
+        leased = self.queue.leased
+        acked = self._acked(runs, end, member)
+        if leased - self.queue.leased < expected:
+            outcome = partial(self.pass_on, self, runs, outcome)
+        return acked, self.borrowed.ack(runs, outcome) if self.borrowed else outcome
+
+    def ack_moved(self, runs: Sequence[Run], since_ms: int, outcome: Outcome) -> None:
+        """Ack events that a split has moved here, for a worker that has them from the parent."""
+        runs = runs if self._is_current(since_ms) else ()
+        fired = self.host.committer.end_position
+        leases = (piece for run in runs for piece in self.queue.leases(*run))
+        lent = [(start, stop) for start, stop, lease in leases if lease.member == PARENT]
+        # A worker that has an event from this partition keeps its key, as after any late ack.
+        acked = self._acked(lent, fired, PARENT) + self._acked(runs, fired, _FORMER_HOLDER)
+        self._settle(acked, SettleReason.ACKED, outcome)
 
     def ack_attempts(
         self, member: Member, attempts: Iterable[tuple[int, int]]
@@ -527,7 +583,7 @@ class Group:
 
     def is_leased(self, position: int) -> bool:
         """Tell whether any member holds a lease on an event."""
-        return bool(self.queue.leases(position, position + 1))
+        return bool(self._leases(position))
 
     def in_flight(self, member_id: int) -> int:
         """Count the events that are leased to a member."""
@@ -551,11 +607,15 @@ class Group:
         now = self.host.clock.instant()
         deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
         for start, stop, attempt in leases:
-            if not self.queue.is_open(start, stop):
+            own = self.borrowed.positions.gaps(start, stop) if self.borrowed else [(start, stop)]
+            if not all(starmap(self.queue.is_open, own)):
                 return False
             # A consumer that acks before it starts does that with a transaction, and not a claim.
             self.queue.begin(start, stop, member.id, attempt, now)
-            if self.queue.extend(start, stop, member.id, attempt, deadline_ms) != stop - start:
+            held = self.queue.extend(start, stop, member.id, attempt, deadline_ms)
+            if self.borrowed:
+                held += self.borrowed.leases.extend(start, stop, member.id, attempt, deadline_ms)
+            if held != stop - start:
                 return False
         self.pool.note_finished(member.id)
         return True
@@ -563,6 +623,8 @@ class Group:
     def transacted(self, runs: Sequence[Run]) -> None:
         """End the leases of events that a committed transaction has acknowledged."""
         self._acked(runs, 0)
+        if self.borrowed:
+            self.borrowed.forget(runs)
         self._commit(runs)
 
     def purge(self, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
@@ -593,13 +655,22 @@ class Group:
 
         Raises:
             LeaseLost: the member no longer holds the lease.
+            Overloaded: the log is sealed for a split, so a dead letter could not be settled.
         """
         if not self._is_current(since_ms):
             raise _lease_lost(position, attempt)
+        if self.host.committer.is_sealed:
+            raise Overloaded("the topic is being split; try again")
         self.resume(member, [(position, position + 1)], attempt, since_ms)
         now = self.host.clock.instant()
         self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
         self.pool.note_finished(member.id)
+        cause = Cause(reason or "nack", error, counts or final, member)
+        if self.borrowed:
+            how: LoanEnding = "rejected" if final else "failed" if counts else "postponed"
+            end = LoanEnd(position, position + 1, attempt, how, delay_ms)
+            if self.borrowed.fail(member, end, cause, outcome):
+                return
         # A later correction would mistake a long delay from now for one from before the step.
         self.host.correct_retries(now.wall_ms)
         failures = self.queue.fail(
@@ -614,7 +685,7 @@ class Group:
             counts=counts,
         )
         if failures:
-            self._failed(failures, Cause(reason or "nack", error, counts or final, member), outcome)
+            self.record_failures(failures, cause, outcome)
         elif self._was_erased([(position, position + 1)]):
             outcome(None)
         else:
@@ -653,6 +724,10 @@ class Group:
             self.queue.extend(*run, member.id, attempt, deadline_ms, started=started)
             for run in runs
         ]
+        if self.borrowed:
+            held.append(
+                self.borrowed.extend(member.id, runs, attempt, deadline_ms, started=started)
+            )
         if not any(held) and not self._was_erased(runs):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         self.host.wake()
@@ -666,9 +741,9 @@ class Group:
 
     def expire(self, now: Instant) -> None:
         """End the leases whose ack deadline has passed."""
-        self._failed(
+        self.record_failures(
             self.queue.expire(now, self.host.unit(), self.grace.is_lost),
-            Cause("ack timeout"),
+            TIMED_OUT,
             ignore,
         )
 
@@ -692,7 +767,7 @@ class Group:
         fired = self.host.committer.end_position
         if self.queue.withheld.count:
             self.host.agenda.soon(self.grace.review)
-        may_unpause = self.queue.is_full or self.former or self.gate is not None
+        may_unpause = self.queue.is_full or self.former or self.gate is not None or self.saved.loans
         acked: list[Run] = []
         # Copy the runs first, because they may be a view of the queue that we change.
         for start, stop in list(iter(runs)):
@@ -725,7 +800,7 @@ class Group:
         if self.mode == "keyed":
             self.host.wake()
 
-    def _failed(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
+    def record_failures(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
         """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
         host = self.host
         error = cause.error if host.failures.is_enabled() else None

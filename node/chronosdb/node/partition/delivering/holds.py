@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum
 
-from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.group import PARENT, Group
 
 
 class Hold(StrEnum):
@@ -58,7 +58,9 @@ class Holds:
             hold = Hold.DEAD_LETTERS
         elif group.queue.withheld.count and group.mode == "ordered":
             hold = Hold.GRACE
-        elif group.former and group.awaits_former():
+        elif (group.former and group.awaits_former()) or (
+            group.saved.loans and group.mode == "ordered" and group.queue.in_flight(PARENT)
+        ):
             hold = Hold.ORDER
         elif group.is_sweeping:
             hold = Hold.SWEEP

@@ -26,6 +26,7 @@ def describe(record: Record) -> dict[str, Any]:
         _describe_events,
         _describe_control,
         _describe_roster,
+        _describe_loans,
         _describe_outcome,
         _describe_atomic,
         _describe_kafka,
@@ -104,6 +105,19 @@ def _describe_roster(record: Record) -> dict[str, Any] | None:
         "added": change.added.hex(" ", 8).split(),
         "removed": change.removed.hex(" ", 8).split(),
         "leased": change.handover and records.unpack_runs(change.handover.runs),
+    }
+
+
+def _describe_loans(record: Record) -> dict[str, Any] | None:
+    if record.kind != Kind.LOANS:
+        return None
+    change = records.read_loans(record)
+    return {
+        "kind": "loans",
+        "group": change.group,
+        "parent": change.parent,
+        "lent": records.unpack_runs(change.lent),
+        "ends": [end._asdict() for end in change.ends],
     }
 
 

@@ -30,6 +30,7 @@ HOLD     26   effects and offsets of an open Kafka transaction
 CLOCK    27   msgpack [[log time, its offset from the clock], …], see log_time.py
 ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, generation]
 HIDE     32   msgpack [partitions, offsets, positions] of events that a split has moved away
+LOANS    40   msgpack [group, ends, parent, i64 lent runs, i64 borrowed runs]
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -44,7 +45,7 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from itertools import chain
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
@@ -91,6 +92,7 @@ class Kind(IntEnum):
     CLOCK = 27
     ROSTER = 31
     HIDE = 32
+    LOANS = 40
     SEAL = SEAL_KIND
 
 
@@ -218,6 +220,42 @@ class RosterChange(msgspec.Struct, frozen=True, array_like=True):
     generation: int = 0
 
 
+#: How a lease has ended. "unstarted", "interrupted" and "crashed" are the causes of a release. "failed"
+#: is a nack or a timeout, "postponed" a nack that does not count, and "rejected" a final one.
+LoanEnding: TypeAlias = Literal[
+    "acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected"
+]
+
+
+class LoanEnd(NamedTuple):
+    """The end of a lease from before a split."""
+
+    start: int
+    stop: int
+    attempt: int
+    how: LoanEnding
+    #: The delay that a nack has asked for.
+    delay_ms: int | None = None
+
+    def part(self, start: int, stop: int) -> LoanEnd:
+        """Return the same end for only some of the events."""
+        return self._replace(start=start, stop=stop)
+
+
+class LoanChange(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a LOANS record; see `views/loans.py`.
+
+    With `parent`, it replaces a group's loans. Otherwise it only adds `ends`.
+    """
+
+    group: str
+    ends: list[LoanEnd] = []
+    parent: int | None = None
+    #: Runs of positions, as i64 pairs.
+    lent: bytes = b""
+    borrowed: bytes = b""
+
+
 class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The complete state of one consumer group, as stored in GROUPS records and checkpoints."""
 
@@ -229,6 +267,7 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     since_ms: int
     metadata: str = ""
     roster: RosterChange | None = None
+    loans: LoanChange | None = None
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -252,6 +291,7 @@ _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
 _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
 _decode_roster = msgspec.msgpack.Decoder(RosterChange).decode
+_decode_loans = msgspec.msgpack.Decoder(LoanChange).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 _decode_erasure = msgspec.msgpack.Decoder(Erasure).decode
 _decode_result = msgspec.msgpack.Decoder(StoredResult).decode
@@ -322,6 +362,11 @@ def group(name: str, start: int, ts_ms: int, epoch: int, metadata: str = "") -> 
 def roster(change: RosterChange, ts_ms: int, epoch: int) -> Draft:
     """Build a ROSTER record."""
     return _draft(Kind.ROSTER, change, ts_ms, epoch)
+
+
+def loans(change: LoanChange, ts_ms: int, epoch: int) -> Draft:
+    """Build a LOANS record."""
+    return _draft(Kind.LOANS, change, ts_ms, epoch)
 
 
 def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
@@ -467,6 +512,11 @@ def read_groups(record: Record) -> list[GroupSnapshot]:
 def read_roster(record: Record) -> RosterChange:
     """Decode a ROSTER record."""
     return _decode_roster(record.body)
+
+
+def read_loans(record: Record) -> LoanChange:
+    """Decode a LOANS record."""
+    return _decode_loans(record.body)
 
 
 def read_epoch(record: Record) -> Epoch:

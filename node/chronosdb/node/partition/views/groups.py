@@ -11,8 +11,10 @@ import msgspec
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot
 from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.node.partition.views.loans import Loans
 from chronosdb.node.partition.views.roster import Roster
-from chronosdb.sched import Cursor, RetryRows, RetryTable
+from chronosdb.sched import Cursor, PendingSet, RetryRows, RetryTable, RunSet
+from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wal import KeyValue
 
 _decode: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
@@ -35,6 +37,24 @@ class GroupState:
     metadata: str = ""
     #: None if members may hold leases without a record, as they do below feature level 4.
     roster: Roster | None = None
+    #: None unless a split has met running events.
+    loans: Loans | None = None
+
+    @property
+    def lent(self) -> RunSet:
+        """This partition's events that were running at a split, and are not known to have ended."""
+        return NO_RUNS if self.loans is None else self.loans.lent
+
+    def change_loans(self, change: records.LoanChange) -> None:
+        """Apply a LOANS record."""
+        if change.parent is not None:
+            self.loans = Loans.of(change)
+            for run in list(self.loans.lent):  # Acks may have overtaken the record.
+                for settled in RunSet(self.cursor.unsettled(*run)).gaps(*run):
+                    self.loans.lent.remove(*settled)
+        elif self.loans is not None:
+            for end in change.ends:
+                self.loans.end(end)
 
     def change_roster(self, change: records.RosterChange) -> None:
         """Apply a ROSTER record."""
@@ -46,11 +66,15 @@ class GroupState:
         self.cursor.settle(start, stop)
         if self.retries.nbytes:
             self.retries.drop(start, stop)
+        if self.loans is not None:
+            self.loans.lent.remove(start, stop)
 
     def retry(self, rows: RetryRows) -> None:
         """Record retries for failed deliveries, except those already acked (guarantee I8)."""
         is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
         self.retries.update(rows.compress(is_open))
+        for position in rows["position"].tolist() if self.lent else ():
+            self.lent.remove(position, position + 1)
 
     def copy(self) -> GroupState:
         return replace(
@@ -58,6 +82,7 @@ class GroupState:
             cursor=self.cursor.copy(),
             retries=RetryTable(self.retries),
             roster=self.roster and self.roster.copy(),
+            loans=self.loans and self.loans.copy(),
         )
 
     def snapshot(self, name: str) -> GroupSnapshot:
@@ -69,6 +94,7 @@ class GroupState:
             self.since_ms,
             self.metadata,
             roster=self.roster.snapshot(name) if self.roster else None,
+            loans=self.loans.snapshot(name) if self.loans else None,
         )
 
     @classmethod
@@ -79,6 +105,8 @@ class GroupState:
         state = cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
         if written.roster is not None:
             state.change_roster(written.roster)
+        if written.loans is not None:
+            state.change_loans(written.loans)
         return state
 
 
@@ -112,10 +140,26 @@ class Groups(dict[str, GroupState], View):
                 Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
             )
 
+    def retry(self, retries: records.Retries) -> None:
+        """Apply a RETRY record, unless its group is unknown."""
+        if (group := self.get(retries.group)) is not None:
+            group.retry(retries.packed)
+
     def change_roster(self, change: records.RosterChange) -> None:
         """Apply a ROSTER record, unless its group is unknown."""
         if (group := self.get(change.group)) is not None:
             group.change_roster(change)
+
+    def change_loans(self, change: records.LoanChange) -> None:
+        """Apply a LOANS record, unless its group is unknown."""
+        if (group := self.get(change.group)) is not None:
+            group.change_loans(change)
+
+    def hide_loans(self, hidden: PendingSet) -> None:
+        """Take the running events that a split has moved away out of the groups' own progress."""
+        for group in self.values():
+            for run in group.loans.hide(hidden) if group.loans is not None else ():
+                group.settle(*run)
 
     def restore(self, written: Iterable[GroupSnapshot]) -> None:
         """Add the groups of a GROUPS record that are missing."""

@@ -56,7 +56,9 @@ _EXPIRED_KEY: Final = b"forgotten"
 _OUTBOX: Final = b"outbox"
 _RESULTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
-_GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.GROUP, Kind.GROUPS})
+_GROUP_KINDS: Final = frozenset(
+    {Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.LOANS, Kind.GROUP, Kind.GROUPS}
+)
 #: Looking up an enum member is slow before Python 3.12.
 _CARRY: Final = Kind.CARRY
 _FIRE: Final = Kind.FIRE
@@ -286,11 +288,11 @@ class PartitionState:
                     first = self.trimmed_position
                     self.outcomes.mark(body.group, body.pairs, body.reason, record.lsn, first)
             case Kind.RETRY:
-                retries = records.read_retries(record)
-                if (group := self.groups.get(retries.group)) is not None:
-                    group.retry(retries.packed)
+                self.groups.retry(records.read_retries(record))
             case Kind.ROSTER:
                 self.groups.change_roster(records.read_roster(record))
+            case Kind.LOANS:
+                self.groups.change_loans(records.read_loans(record))
             case Kind.GROUP:
                 change = records.read_group(record)
                 self.outcomes.begin_group(change, record.lsn)
@@ -330,6 +332,7 @@ class PartitionState:
 
     def _hide(self, hidden: Hidden) -> None:
         """Give up the events that a split has moved to other partitions."""
+        self.groups.hide_loans(hidden.positions)
         self.moved.add(hidden, self.timers.give_up(hidden.offsets))
         self.erasures.add_all(hidden.offsets)
         for group in self.groups.values() if hidden.positions else ():

@@ -338,6 +338,11 @@ class Committer:
         self._sealed = sealed
         self._schedule()
 
+    @property
+    def is_sealed(self) -> bool:
+        """Whether a split has stopped the writes."""
+        return self._sealed
+
     def pause(self, paused: bool) -> None:
         """Pause or resume writing. While paused, requests queue up and followers can catch up."""
         self._paused = paused

@@ -370,6 +370,17 @@ def roster(
     return WriteProposal(draft, outcome, _OVERHEAD + nbytes)
 
 
+def loans(state: GroupState, change: records.LoanChange, outcome: Outcome) -> WriteProposal:
+    """Build a proposal that begins or ends a group's loans."""
+
+    def draft(staging: Staging) -> Draft | None:
+        if not staging.is_current(change.group, state):
+            return None
+        return records.loans(change, staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD + len(change.lent) + 48 * len(change.ends))
+
+
 def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
     """Build a proposal that logs why a delivery failed. It is dropped under overload."""
 

@@ -182,10 +182,12 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         if self._local is not None:
             plan, letters = self._plan(staging, self._local, self._reads, request_id)
             outgoing = outgoing + letters
+        loans = [] if inputs is None else _end_loans(staging, inputs)
         ack_bytes = 0 if inputs is None else 16 * len(inputs.runs)
+        ack_bytes += sum(part.nbytes for part in loans)
         parts = self._stage(staging, plan, outgoing, self._record_bytes - ack_bytes)
         if inputs is not None:
-            parts.append(_acknowledge(staging, inputs))
+            parts += [_acknowledge(staging, inputs), *loans]
         committed_ms = max(staging.now_ms, _FENCED + 1)
         self._result = CommitResult(committed_ms, duplicate=False)
         return records.atomic([*parts, staging.store_result(request_id, committed_ms)])
@@ -266,6 +268,14 @@ def _acknowledge(staging: Staging, inputs: Inputs) -> Draft:
     return records.settle(
         inputs.group, SettleReason.ACKED, inputs.runs, staging.now_ms, staging.epoch
     )
+
+
+def _end_loans(staging: Staging, inputs: Inputs) -> list[Draft]:
+    """Return the record that acks those inputs which a split has moved away, if there are any."""
+    loans = staging.state.groups[inputs.group].loans
+    if loans is None or not (ends := loans.acks(inputs.runs)):
+        return []
+    return [records.loans(records.LoanChange(inputs.group, ends), staging.now_ms, staging.epoch)]
 
 
 def _lease_lost(window_ms: int) -> LeaseLost:

@@ -1,0 +1,184 @@
+"""The parent's side of a loan: the leases on events that a split has moved away while they ran.
+
+These events are hidden here, so the group's queue knows nothing of them. Their leases are resumed,
+renewed and ended like any other. What follows from an end, such as a retry or a dead letter, is left
+to the partition that has the event; see `views/loans.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
+from chronosdb.node.partition.delivering.host import Host
+from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, LoanEnding, Run
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.sched import Lease, LeaseTable, Stage
+from chronosdb.sched.lease import Piece
+from chronosdb.wire.errors import ChronosError
+
+_RETRY_MS: Final = 100
+#: The most ends in one record.
+_RECORD_ENDS: Final = 1024
+
+
+class Borrowed:
+    """The borrowed events of one group."""
+
+    def __init__(self, host: Host, name: str, saved: GroupState) -> None:
+        assert saved.loans is not None
+        self._host = host
+        self._name = name
+        self._saved = saved
+        #: The events that are leased, or whose workers may still report them.
+        self.positions = saved.loans.borrowed.copy()
+        self.leases = LeaseTable()
+        #: Why events have failed. An erasure would not find these texts in this log.
+        self.causes: dict[int, Cause] = {}
+        #: The ends that wait to be logged, and the callbacks that wait for that.
+        self._unlogged: list[tuple[LoanEnd, Outcome | None]] = []
+        self._is_closed = False
+
+    def __bool__(self) -> bool:
+        """Tell whether any loan has yet to end."""
+        return self.positions.count > 0
+
+    @property
+    def is_unreported(self) -> bool:
+        """Whether some events wait for their workers to resume them."""
+        return self.positions.count > self.leases.count
+
+    def close(self) -> None:
+        """Leave the loans to the next leader."""
+        self._is_closed = True
+        self._host.agenda.cancel(self._write)
+        self._write()
+
+    def resume(
+        self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
+    ) -> None:
+        """Restore a reported lease, as `GroupQueue.resume` does."""
+        for run in self.positions.overlaps(start, stop):
+            for first, last, held in self.leases.overlaps(*run):
+                if replaces(held):
+                    self.leases.settle(first, last)
+            for first, last in self._unleased(*run):
+                self.leases.grant(first, last, lease)
+
+    def end_unreported(self) -> None:
+        """Give back the events that no worker has reported, as the end of a grace period does."""
+        unreported = [gap for run in self.positions for gap in self._unleased(*run)]
+        for start, stop in unreported:
+            self._end(LoanEnd(start, stop, 1, "unstarted"))
+
+    def forget(self, runs: Iterable[Run]) -> list[Run]:
+        """End the loans and the leases of acked events, and return those that were borrowed."""
+        acked = [part for run in runs for part in self.positions.remove(*run)]
+        for run in acked:
+            self.leases.settle(*run)
+        return acked
+
+    def ack(self, runs: Iterable[Run], outcome: Outcome) -> Outcome:
+        """Log the ack of the borrowed events among `runs`.
+
+        Return the callback for the ack of the others. `outcome` is called after both are committed.
+        """
+        if not (acked := self.forget(runs)):
+            return outcome
+        errors: list[ChronosError | None] = []
+
+        def committed(error: ChronosError | None) -> None:
+            errors.append(error)
+            if len(errors) > len(acked):
+                outcome(next(filter(None, errors), None))
+
+        for start, stop in acked:
+            self._end(LoanEnd(start, stop, 1, "acked"), committed)
+        return committed
+
+    def extend(
+        self, member: int, runs: Iterable[Run], attempt: int, deadline_ms: int, *, started: bool
+    ) -> int:
+        """Postpone the deadline of a member's leases, and return how many it holds."""
+        return sum(
+            self.leases.extend(*run, member, attempt, deadline_ms, started=started) for run in runs
+        )
+
+    def fail(self, member: Member, end: LoanEnd, cause: Cause, outcome: Outcome) -> bool:
+        """Apply the nack of one event, and return whether `member` held its lease."""
+        if not self.leases.revoke(end.start, end.stop, member.id, end.attempt):
+            return False
+        worker = member.holder(self._host.partition, end.start)
+        self.causes[end.start] = cause._replace(member=None, worker=worker)
+        self._end(end, outcome)
+        return True
+
+    def requeue(self, member: int, run: Run, attempt: int, how: LoanEnding | None) -> None:
+        """End leases at their member's request. Without `how`, their stage decides."""
+        for piece in self.leases.revoke(*run, member, attempt):
+            self._end_lease(piece, how or _given_up(piece))
+
+    def release(self, member: int, *, has_crashed: bool) -> None:
+        """End the leases of a member that has left."""
+        for piece in self.leases.release(member):
+            self._end_lease(piece, "crashed" if has_crashed else _given_up(piece))
+
+    def expire(self, present: Collection[int], is_lost: Callable[[int], bool]) -> None:
+        """End the overdue leases by the rules of `GroupQueue.expire`, and wait for the next."""
+        now_ms = self._host.clock.monotonic_ms()
+        for piece in self.leases.expired(now_ms):
+            start, stop, lease = piece
+            if is_lost(lease.member) or lease.stage is not Stage.STARTED:
+                self._end_lease(piece, "crashed")
+            elif lease.member not in present:
+                self._end_lease(piece, "interrupted")
+            else:
+                self.causes |= dict.fromkeys(range(start, stop), TIMED_OUT)
+                self._end_lease(piece, "failed")
+        if (deadline_ms := self.leases.next_deadline_ms()) is not None:
+            self._host.agenda.after(deadline_ms - now_ms, self._host.wake)
+
+    def _unleased(self, start: int, stop: int) -> list[Run]:
+        edges = [edge for piece in self.leases.overlaps(start, stop) for edge in piece[:2]]
+        gaps = zip([start, *edges[1::2]], [*edges[::2], stop], strict=True)
+        return [(first, last) for first, last in gaps if first < last]
+
+    def _end_lease(self, piece: Piece, how: LoanEnding) -> None:
+        start, stop, lease = piece
+        self._end(LoanEnd(start, stop, lease.attempt, how))
+
+    def _end(self, end: LoanEnd, outcome: Outcome | None = None) -> None:
+        self.positions.remove(end.start, end.stop)
+        self._unlogged.append((end, outcome))
+        self._host.agenda.soon(self._write)
+        self._host.wake()
+
+    def _write(self) -> None:
+        unlogged, self._unlogged = self._unlogged, []
+        for first in range(0, len(unlogged), _RECORD_ENDS):
+            self._submit(unlogged[first : first + _RECORD_ENDS])
+
+    def _submit(self, ends: list[tuple[LoanEnd, Outcome | None]]) -> None:
+        """Log some ends. No lease is left to cause them again, so a failed write is repeated."""
+
+        def written(error: ChronosError | None) -> None:
+            for _, outcome in ends:
+                if outcome is not None:
+                    outcome(error)
+            if error is not None and not self._is_closed:
+                self._unlogged += ((end, None) for end, _ in ends)
+                self._host.agenda.after(_RETRY_MS, self._write)
+
+        change = LoanChange(self._name, [end for end, _ in ends])
+        try:
+            self._host.committer.submit(proposals.loans(self._saved, change, written))
+        except ChronosError as error:
+            written(error)
+
+
+def _given_up(piece: Piece) -> LoanEnding:
+    return "unstarted" if piece[2].stage is Stage.BUFFERED else "interrupted"
