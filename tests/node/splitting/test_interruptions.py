@@ -9,6 +9,7 @@ import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
 from tests.node.splitting.support import KEYS, drain, fill, folders
+from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 from tests.support.soak import soak
@@ -164,3 +165,18 @@ async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn
         if not reached:
             break
     assert n > 40
+
+
+async def test_an_http_batch_that_has_no_time_left_after_a_split_may_be_repeated(clock):
+    async def split_at_the_last_moment():
+        await trio.sleep(9.7)
+        await db.split_topic("t", 2)
+
+    async with broker(clock) as node, node.library() as db, trio.open_nursery() as nursery:
+        await db.create_topic("t", max_pending=1)
+        await db.publish("t", b"", after=3600)
+        nursery.start_soon(split_at_the_last_moment)
+        timer = {"payload": "x", "after": 3600}
+        response = await Api(node).send("POST", "/topics/t/batch", json={"events": [timer]})
+    assert response.status_code == 503
+    assert "partition count" in response.text

@@ -12,7 +12,7 @@ from chronosdb.node.api.service import Session
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.tasks import run_each
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -84,8 +84,12 @@ class Call:
             try:
                 return await work(await self.partitions(action, topic))
             except NotFound as error:
-                if "partitions" not in error.details or not self.has_time:
+                if "partitions" not in error.details:
                     raise
+                if not self.has_time:
+                    raise Overloaded(
+                        f"the partition count of topic {topic!r} has just changed; try again"
+                    ) from None
             await trio.sleep(backoff.next_s())
 
     async def retry(
