@@ -110,10 +110,11 @@ async def test_a_broker_describes_its_configs(clock):
         assert [(config.value, config.read_only) for config in result.configs] == [("4", True)]
 
 
-async def test_partitions_cannot_be_added(raw):
-    topics = [{"name": "t", "count": count} for count in (1, 2)]
+async def test_partitions_are_added_only_by_a_split(raw):
+    topics = [{"name": "t", "count": count} for count in (1, 3)]
     results = (await raw.request("create_partitions", 3, topics=topics)).results
     assert [r.error_code.name for r in results] == ["invalid_partitions", "policy_violation"]
+    assert "`chronos topic split t --partitions 4`" in results[1].error_message
 
 
 async def test_only_native_consumers_prevent_the_deletion_of_a_topic(db, raw):

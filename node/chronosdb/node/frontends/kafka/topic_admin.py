@@ -94,15 +94,20 @@ async def _delete(call: Call, name: str | None) -> Response:
 
 
 async def create_partitions(call: Call, request: Request) -> Response:
-    """Refuse to add partitions, which would move keys and ids away from their pending events."""
+    """Refuse to add partitions. That takes a split, which runs for longer than a request may."""
     return {"results": [{"name": t.name} | await outcome(_grow(call, t)) for t in request.topics]}
 
 
 async def _grow(call: Call, topic: Request) -> Response:
-    count = (await call.session.describe_topic(topic_name(topic.name))).topic.partitions
-    code = ErrorCode.policy_violation if topic.count > count else ErrorCode.invalid_partitions
+    name = topic_name(topic.name)
+    count = (await call.session.describe_topic(name)).topic.partitions
+    has = f"the partition count of the topic is {count}"
+    if topic.count <= count:
+        raise KafkaError(ErrorCode.invalid_partitions, f"{has}, and can only be raised")
     raise KafkaError(
-        code, f"the topic has {count} partitions, which ChronosDB cannot change: create a new topic"
+        ErrorCode.policy_violation,
+        f"{has}, and only a split multiplies that, by a power of two: run `chronos topic split"
+        f" {name} --partitions {count << ((topic.count - 1) // count).bit_length()}`",
     )
 
 
