@@ -108,7 +108,7 @@ class Locator:
         for i, index in await self._elsewhere(topic, batch, missing, silent):
             by_partition[index].append(i)
         return {
-            index: Effects(bytes([Verb.CANCEL]) * len(own), _bare(batch, own))
+            index: Effects(bytes([Verb.CANCEL]) * len(own), bare(batch, own))
             for index, own in by_partition.items()
         }
 
@@ -121,16 +121,16 @@ class Locator:
         # Only these few rows are worth sending with their payloads.
         whole = effects.unpacked()[0].batch
         rows = sorted(found.ended)
-        compared = await self._at_home(topic, whole, rows, set(), is_whole=True)
+        again = await self._at_home(topic, whole, rows, set(), is_whole=True)
         known = {i for i, _ in found.places}
         cancelled = set[bytes]()
         dropped = []
         for i, verb in enumerate(effects.verbs):
             if verb == Verb.CANCEL:
                 cancelled.add(ids[i])
-            elif i in compared.ended or (i in known and ids[i] in cancelled):
+            elif i in again.ended or (i in known and ids[i] in cancelled):
                 dropped.append(ids[i])
-        if unknown := found.unknown or compared.unknown:
+        if unknown := found.unknown or again.unknown:
             self._warn(topic, unknown, "a publish that repeats an ended event is not reported")
         return dropped
 
@@ -186,7 +186,7 @@ class Locator:
             with suppress(ChronosError):
                 await self._broker.ensure_open(topic.name, index)
                 by_leader[router.leader(topic.name, index)].append(index)
-        wanted = (batch.select(rows) if is_whole else _bare(batch, rows)).blob
+        wanted = (batch.select(rows) if is_whole else bare(batch, rows)).blob
         found = list[tuple[int, int]]()
         ended = set[int]()
         taken = set[int]()
@@ -231,7 +231,7 @@ class Locator:
                 for i, at in zip(rows, known, strict=True)
                 if at is not None and leader.may_show(at)
             }
-            stored = await _compared(leader, batch, offsets)
+            stored = await compared(leader, batch, offsets)
             for (i, at), existing in zip(offsets.items(), stored, strict=True):
                 if existing.key == keys[i]:
                     found.places.append((i, index))
@@ -255,13 +255,13 @@ class Locator:
             )
 
 
-def _bare(batch: EventBatch, rows: Iterable[int]) -> EventBatch:
+def bare(batch: EventBatch, rows: Iterable[int]) -> EventBatch:
     """Return the ids, due times and keys of some events."""
-    bare = [Row(batch.message_id(i), batch.due[i], batch.key(i) or b"", b"", b"") for i in rows]
-    return EventBatch(encode_batch(bare))
+    some = [Row(batch.message_id(i), batch.due[i], batch.key(i) or b"", b"", b"") for i in rows]
+    return EventBatch(encode_batch(some))
 
 
-async def _compared(
+async def compared(
     partition: Partition, batch: EventBatch, offsets: dict[int, int]
 ) -> list[Existing]:
     """Compare some rows of a batch with the stored events at their offsets."""
