@@ -15,11 +15,12 @@ class Refused(Exception):
 
 
 BROKEN = (Refused, OSError, EOFError, trio.BrokenResourceError, trio.TooSlowError)
+_REFRESH_S = 300
 _REQUEST_S = 5
 
 
 class KafkaClient:
-    """Like librdkafka, it places a key by its CRC-32, and keeps its metadata until an error."""
+    """Like librdkafka, it places a key by its CRC-32, and keeps its metadata for 5 minutes at most."""
 
     def __init__(self, world):
         #: The address of each partition's leader, or None.
@@ -27,9 +28,11 @@ class KafkaClient:
         self._stage = world.stage
         self._topic = world.program.topic
         self._turn = 0
+        self._refreshed_s = 0
 
     async def refresh(self):
         self._turn += 1
+        self._refreshed_s = trio.current_time()
         machine = self._stage.machines[self._turn % len(self._stage.machines)]
         answer = await self._request(machine.kafka, "metadata", 9, topics=[{"name": self._topic}])
         if answer.topics[0].error_code:
@@ -41,7 +44,7 @@ class KafkaClient:
     async def produce(self, records):
         """Send records, as `tests.support.kafka.record` makes them."""
         try:
-            if not self.leaders:
+            if not self.leaders or trio.current_time() > self._refreshed_s + _REFRESH_S:
                 await self.refresh()
             leaders = self.leaders  # Another call may give them up meanwhile.
             batches = {}

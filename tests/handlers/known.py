@@ -26,11 +26,6 @@ KNOWN = (
         ("counts_are_exact",),
         ("upcoming", "after a split"),
     ),
-    Known(
-        "A Kafka producer loses deduplication and key order in a split",
-        ANY,
-        ("Kafka across a split",),
-    ),
     # Buffers
     Known(
         "Jobs that were killed twice run alone for their whole length", _WAITS, ("after two kills",)

@@ -69,3 +69,13 @@ def test_a_snapshot_keeps_past_and_running_splits():
     c.do(c.commit)
     c.do(BeginSplit("t", c.topic.id, 8, 1000))
     assert copied(c.state).view.topics["t"] == c.topic
+
+
+@pytest.mark.parametrize(("level", "is_recorded"), [(5, False), (6, True)])
+def test_the_time_of_a_split_is_kept_from_level_6(level, is_recorded):
+    c = Sealing()
+    c.do(PutClusterSettings({"feature_level": level}))
+    c.do(c.commit)
+    assert c.topic.split_ms == c.state.clock_ms * is_recorded
+    assert c.topic.was_just_split(c.state.clock_ms) is is_recorded
+    assert copied(c.state).view.topics["t"] == c.topic

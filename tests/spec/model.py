@@ -178,6 +178,9 @@ class Model:
         #: The next offset and the next position of each partition. A split leaves gaps below them.
         self._offsets = [0] * settings.partitions
         self._positions = [0] * settings.partitions
+        #: The partition counts before each split, and the time of the last one.
+        self._former_counts = []
+        self._split_at = None
         self.groups = {}
         self.letters = []
         self.max_pending = 0
@@ -261,6 +264,21 @@ class Model:
             return "invalid"
         self._store(content, partition)
         return "stored"
+
+    def produce(self, content, partition):
+        """Publish a Kafka producer's record. After a split, it may be stored in another partition."""
+        if not self._former_counts:
+            return self.publish(content, partition)
+        if content.key and self.now == self._split_at:  # The next step of time ends this.
+            checksum = zlib.crc32(content.key.encode())
+            if any(checksum % count == partition for count in self._former_counts):
+                partition = checksum % len(self.logs)
+        for old in self.matches(content.id, content.key, partition):
+            if old.key == content.key and (
+                self._is_reserved(old) or self._is_duplicate(content, old)
+            ):
+                return self.publish(content, old.partition)
+        return self.publish(content, partition)
 
     def replace(self, content, called=None, *, fires=True):
         """Store an event and cancel its predecessor, unless that is another key's timer.
@@ -789,6 +807,8 @@ class Model:
             outcome.logged_attempt = outcome.attempt
         before = len(self.logs)
         after = before * factor
+        self._former_counts.append(before)
+        self._split_at = self.now
         for partition in range(before):
             self.change_leader(partition, running, is_orderly=True)
         for group in self.groups.values():

@@ -155,7 +155,7 @@ class Rules:
             await self._transact(self.world.db.transaction(), effect)
         elif via == "kafka":
             accepted = await Kafka(self.world).publish(content, partition)
-            expect("Kafka publish", accepted, model.publish(content, partition) != "conflict")
+            expect("Kafka publish", accepted, model.produce(content, partition) != "conflict")
         else:
             answer = await self._via(via).publish(effect)
             expect(effect.verb, answer, getattr(model, effect.verb)(content))

@@ -65,7 +65,8 @@ class SplitStatus(Struct, frozen=True, array_like=True):
     `phase` is "planned" after a dry run; then "copying", "draining", "sealing" and "opening"; and
     finally "done" or "failed". It is "none" for a topic that was never split. `partitions` is the
     topic's present count, and `target` the count that the split leads to. The bytes are those of
-    all copies on all nodes. `detail` says what the split waits for, or why it failed.
+    all copies on all nodes. `detail` says what the split waits for, or why it failed, and what
+    Kafka's producers lose in it.
     """
 
     topic: str
@@ -86,7 +87,8 @@ class SplitReply(Answer, frozen=True, array_like=True, tag=583):
 class SplitTopic(Request[SplitReply], frozen=True, array_like=True, tag=580):
     """Begin to multiply a topic's partitions, or with `dry_run` only check that it can be done.
 
-    Deliveries wait at most `max_pause_ms` for running jobs; the split is given up otherwise.
+    Deliveries wait at most `max_pause_ms` for jobs that cannot keep their leases. The split is given
+    up otherwise.
     """
 
     level = 5

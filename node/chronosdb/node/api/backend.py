@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
+from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
 from chronosdb.node.api.restoring import Restorer
@@ -62,6 +63,7 @@ class Backend:
     coordinator: Coordinator
     offsets: OffsetStore
     kafka_transactions: KafkaTransactions
+    placer: Placer
     letters: DeadLetters
     stories: Stories
     withdrawer: Withdrawer

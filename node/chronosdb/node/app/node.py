@@ -15,6 +15,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
 from chronosdb.node.api.locator import Locator
@@ -464,6 +465,7 @@ class Node:
         admin.overview.add_check(webhooks.targets.problems)
         has_kafka = self._config.kafka_listen is not None
         locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
+        placer = Placer(broker, fanout, env.clock.now_ms)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
         stories = Stories(broker, consumers, env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
@@ -477,7 +479,8 @@ class Node:
             controls=controls,
             coordinator=coordinator,
             offsets=offsets,
-            kafka_transactions=KafkaTransactions(env, broker, locator, offsets),
+            kafka_transactions=KafkaTransactions(env, broker, locator, placer, offsets),
+            placer=placer,
             letters=DeadLetters(broker, consumers, metadata),
             stories=stories,
             withdrawer=withdrawer,
@@ -486,7 +489,9 @@ class Node:
             puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
-            splits=Splits(metadata, broker, fanout, is_one_machine=mode.is_standalone),
+            splits=Splits(
+                metadata, broker, fanout, is_one_machine=mode.is_standalone, has_kafka=has_kafka
+            ),
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
 from typing import Final, Protocol, TypeAlias
 
 import trio
@@ -91,7 +92,9 @@ class _Lane:
         """Return the entries of the next request."""
         unsent = (one for one in self.queue if one[0] > self.applied)
         # Probe with one entry: requests that time out pile up at the target.
-        return leading(unsent, 0 if self.failing else self.source.transaction_bytes)
+        first = leading(unsent, 0 if self.failing else self.source.transaction_bytes)
+        # The target compares repeated ids by other rules if a request has Kafka's entries.
+        return list(takewhile(lambda one: type(one[1]) is type(first[0][1]), first))
 
 
 class Relay:

@@ -53,7 +53,7 @@ from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.guarded import GuardedProposal
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.phases import Phase
-from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
+from chronosdb.node.partition.writing.produce import Forwarded, ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
     Outcome,
     Placement,
@@ -473,13 +473,19 @@ class Partition:
         self._committer.submit(GuardedProposal(batch, counted, wanted, request_id, headers))
 
     def produce(
-        self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome
+        self,
+        effects: Effects,
+        sequenced: Sequenced | None,
+        forwarded: Forwarded | None,
+        outcome: PublishOutcome,
     ) -> None:
         """Store a Kafka producer's batch; see `publish` for the errors.
 
         This waits for at least a quorum, because only a commit makes positions final.
         """
         nbytes = len(effects.batch.blob) + 128  # With its stored results.
+        if forwarded is not None:
+            nbytes += forwarded.nbytes
         if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
@@ -487,7 +493,7 @@ class Partition:
             sequenced = sequenced.within(self.id.partition)
         acks = max(self._acks, Acks.QUORUM)
         counted = partial(self._published, outcome)
-        self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))
+        self._committer.submit(ProduceProposal(effects, sequenced, counted, acks, forwarded))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
         """Count a publish's duplicates or its error, and pass the result on."""

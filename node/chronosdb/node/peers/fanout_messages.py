@@ -13,7 +13,13 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from chronosdb.node.peers.kafka_messages import FindUnstable, HoldItems, RelayItems
+from chronosdb.node.peers.kafka_messages import (
+    FindRepeats,
+    FindUnstable,
+    HoldItems,
+    RelayItems,
+    RepeatsFound,
+)
 from chronosdb.node.peers.split_messages import AskLoans, PassAck, SplitSurvey, SurveySplit
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
@@ -563,6 +569,7 @@ _NodeRequest: TypeAlias = (
     | ReportRemoval  # Needs feature level 2.
     | FindSources  # Needs feature level 3.
     | FindEvents
+    | FindRepeats  # Needs feature level 6.
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
     | ReportHistory  # Needs feature level 2.
@@ -587,6 +594,7 @@ _NodeResponse: TypeAlias = (
     | Removal
     | SourcesFound
     | EventsFound
+    | RepeatsFound
     | NodeReading
     | StatelessResponse
     | OffsetsReply

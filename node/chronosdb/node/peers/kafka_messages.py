@@ -1,4 +1,4 @@
-"""Peer messages for Kafka transactions. All of them need feature level 2."""
+"""Peer messages for Kafka's producers. All of them need at least feature level 2."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Annotated, NamedTuple, TypeAlias
 from msgspec import Meta
 
 from chronosdb.wire import messages as m
-from chronosdb.wire.messages.base import Count, Message, Name, PartitionId
+from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
+from chronosdb.wire.messages.base import ChosenOf, Count, Message, Name, PartitionId
 
 #: The digest of a user's name and a transactional id.
 ProducerKey: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -77,3 +78,25 @@ class RelayItems(m.Call[ItemsApplied], frozen=True, array_like=True, tag=276):
     partition: PartitionId
     source: bytes
     items: Annotated[list[tuple[tuple[int, int, int], Item]], Meta(min_length=1)]
+
+
+class RepeatsFound(Message, frozen=True, array_like=True, tag=590):
+    """The rows of `FindRepeats` that a partition would not store, each with that partition."""
+
+    #: An event has the row's id and key, so the row is a duplicate or a conflict.
+    held: list[tuple[Count, PartitionId]]
+    #: The id is in use for other content, under any key. Only whole rows can tell this.
+    clashes: list[tuple[Count, PartitionId]]
+
+
+class FindRepeats(m.Call[RepeatsFound], frozen=True, array_like=True, tag=589):
+    """Look for a producer's records in partitions that the receiving node leads."""
+
+    level = 6
+
+    topic: Name
+    partition_count: ChosenOf
+    partitions: Annotated[list[PartitionId], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)]
+    batch: memoryview
+    #: Whether the rows have their content, and not only their ids, keys and due times.
+    is_whole: bool

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, final
 
 import trio
+from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, TRANSACTION_TOPIC, Broker
 from chronosdb.node.metadata.metadata import Metadata
@@ -22,6 +23,7 @@ from chronosdb.node.splitting.survey import Survey
 from chronosdb.raft import (
     AdvanceSplit,
     BeginSplit,
+    FeatureLevel,
     Split,
     SplitPhase,
     TopicInfo,
@@ -41,6 +43,14 @@ _SURVEY_MS: Final = 1000
 #: Writes wait for one attempt to seal for at most this long, and a split makes this many.
 _SEAL_S: Final = 2.0
 _SEAL_ATTEMPTS: Final = 5
+_KAFKA_WARNING: Final = (
+    "a Kafka producer keeps a key's order across the split only if it partitions by CRC-32, as"
+    " librdkafka does, and not for records that it has queued or in an open transaction when it"
+    " learns the new count"
+)
+_KAFKA_WARNING_BEFORE_V6: Final = (
+    "below feature level 6, a Kafka producer loses key order and deduplication across the split"
+)
 
 
 @dataclass(slots=True)
@@ -62,8 +72,15 @@ class Splits:
     """The splits of all topics."""
 
     def __init__(
-        self, metadata: Metadata, broker: Broker, fanout: Fanout, *, is_one_machine: bool
+        self,
+        metadata: Metadata,
+        broker: Broker,
+        fanout: Fanout,
+        *,
+        is_one_machine: bool,
+        has_kafka: bool,
     ) -> None:
+        self._has_kafka = has_kafka
         self._is_one_machine = is_one_machine
         self._metadata = metadata
         self._broker = broker
@@ -91,12 +108,20 @@ class Splits:
         if running is None:
             planned = await self._plan(topic, partitions)
             if dry_run:
-                return planned
+                return self._with_warning(planned)
         elif dry_run:
             raise Conflict(f"topic {name!r} is being split into {running.partitions} partitions")
         await self._metadata.change(BeginSplit(name, topic.id, partitions, max_pause_ms))
         logger.info("topic %s is being split into %d partitions", name, partitions)
         return await self.describe(name)
+
+    def _with_warning(self, status: SplitStatus) -> SplitStatus:
+        """Add to a status what Kafka's producers lose in the split, if the node serves any."""
+        if not self._has_kafka:
+            return status
+        is_current = self._metadata.view.feature_level >= FeatureLevel.V6
+        warning = _KAFKA_WARNING if is_current else _KAFKA_WARNING_BEFORE_V6
+        return replace(status, detail="; ".join(filter(None, (status.detail, warning))))
 
     async def _plan(self, topic: TopicInfo, partitions: int) -> SplitStatus:
         if problem := count_problem(topic, partitions):
@@ -114,8 +139,11 @@ class Splits:
 
     async def describe(self, name: str) -> SplitStatus:
         """Return the status of a topic's present or last split. Raises NotFound."""
-        topic = await self._fresh(name)
-        status = partial(SplitStatus, name, partitions=topic.partitions)
+        status = await self._status(await self._fresh(name))
+        return status if status.phase in {"none", "failed"} else self._with_warning(status)
+
+    async def _status(self, topic: TopicInfo) -> SplitStatus:
+        status = partial(SplitStatus, topic.name, partitions=topic.partitions)
         if (split := topic.running_split) is not None:
             survey = await self._survey(topic)
             copied, total = survey.progress(split.partitions)

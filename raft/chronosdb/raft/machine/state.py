@@ -213,7 +213,8 @@ class ClusterState:
         return result
 
     def _split_topic(self, c: SplitCommand) -> Result:
-        return self._topics.split(c, self._index, groups_of(self._groups.view, c.topic))
+        now_ms = self.clock_ms if self._level >= FeatureLevel.V6 else 0
+        return self._topics.split(c, self._index, groups_of(self._groups.view, c.topic), now_ms)
 
     def _alter_partitions(self, c: AlterPartitions) -> Result:
         return self._topics.alter(c, self._index, self._nodes.may_hold, self._level)

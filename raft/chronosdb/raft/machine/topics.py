@@ -193,8 +193,10 @@ class Topics:
             self._put(replace(topic, settings=settings, former_settings=former))
         return Result(Status.OK, id=topic.id)
 
-    def split(self, c: SplitCommand, index: int, groups: Collection[GroupInfo]) -> Result:
-        """Apply a step of a split to a topic that has these `groups`."""
+    def split(
+        self, c: SplitCommand, index: int, groups: Collection[GroupInfo], now_ms: int
+    ) -> Result:
+        """Apply a step of a split to a topic that has these `groups`. A commit records `now_ms`."""
         topic = self._topics.get(c.topic)
         if topic is None:
             return missing_topic(c.topic)
@@ -202,6 +204,8 @@ class Topics:
         after = splits.applied(topic, c, index, groups, room)
         if isinstance(after, Result):
             return after
+        if after.partitions != topic.partitions:
+            after = replace(after, split_ms=now_ms)
         self._partition_count += after.partitions - topic.partitions
         self._put(after)
         return Result(Status.OK, id=topic.id)
@@ -385,6 +389,7 @@ def _plain(t: TopicInfo) -> list[Any]:
         t.unclean_epochs,
         list(map(list, t.past_splits)),
         split,
+        t.split_ms,
     ]
     while optional and not optional[-1]:
         optional.pop()
@@ -416,5 +421,6 @@ def _from_plain(plain: list[Any]) -> TopicInfo:
         tuple(map(frozen, newer[1] if len(newer) > 1 else ())),
         tuple(newer[2] if len(newer) > 2 else ()),
         tuple(PastSplit(*map(tuple, ends)) for ends in (newer[3] if len(newer) > 3 else ())),
-        _split_from_plain(newer[4]) if len(newer) > 4 else None,
+        _split_from_plain(newer[4]) if len(newer) > 4 and newer[4] else None,
+        newer[5] if len(newer) > 5 else 0,
     )

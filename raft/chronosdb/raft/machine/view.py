@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import takewhile
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from chronosdb.raft.machine.by_machine import SEPARATE, MachineOf, by_machine
 from chronosdb.raft.machine.features import LEVEL_SETTING
@@ -70,6 +70,11 @@ class Split(NamedTuple):
     reason: str = ""
 
 
+#: How long a Kafka producer may send records by a former partition count. By default, librdkafka keeps
+#: its metadata for up to 15 minutes, and retries a record for 5.
+FORMER_COUNT_MS: Final = 20 * 60_000
+
+
 class PastSplit(NamedTuple):
     """Where each log ended when a split forked it. The tuples have one item per former partition."""
 
@@ -111,6 +116,8 @@ class TopicInfo:
     #: The completed splits, oldest first. This and `split` need feature level 5.
     past_splits: tuple[PastSplit, ...] = ()
     split: Split | None = None
+    #: When the last split was committed, or 0 if that was below feature level 6.
+    split_ms: int = 0
 
     @property
     def partitions(self) -> int:
@@ -126,6 +133,10 @@ class TopicInfo:
     def is_sealing(self) -> bool:
         """Whether the partition count may change at any moment."""
         return self.split is not None and self.split.phase is SplitPhase.SEALING
+
+    def was_just_split(self, now_ms: int) -> bool:
+        """Tell whether a Kafka producer may still use a former partition count."""
+        return self.split_ms > 0 and now_ms < self.split_ms + FORMER_COUNT_MS
 
     def matches(self, partitions: int, settings: Settings) -> bool:
         """Return whether a create request with these parameters matches this topic.

@@ -8,7 +8,7 @@ takes them to their partitions, which therefore never see an open or aborted tra
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
@@ -17,6 +17,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
+from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.transactions import COPIES_MAX
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
@@ -66,11 +67,17 @@ class KafkaTransactions:
     """Serves transactional producers. Only `hold_*` and `unstable` work away from the coordinator."""
 
     def __init__(
-        self, env: Environment, broker: Broker, locator: Locator, offsets: OffsetStore
+        self,
+        env: Environment,
+        broker: Broker,
+        locator: Locator,
+        placer: Placer,
+        offsets: OffsetStore,
     ) -> None:
         self._env = env
         self._broker = broker
         self._locator = locator
+        self._placer = placer
         self._offsets = offsets
         #: The partitions that this node leads and that may have open transactions.
         self._watched: dict[Partition, None] = {}
@@ -140,7 +147,14 @@ class KafkaTransactions:
             await self._flush(leader, key)
 
     async def hold_records(
-        self, key: bytes, topic: str, index: int, effects: Effects, sequenced: Sequenced
+        self,
+        key: bytes,
+        topic: str,
+        index: int,
+        effects: Effects,
+        sequenced: Sequenced,
+        *,
+        has_ids: bool,
     ) -> None:
         """Add a batch to a transaction. A cancellation goes to every partition that may need it."""
         info = await self._broker.lookup(partial(self._broker.topic, topic))
@@ -148,7 +162,9 @@ class KafkaTransactions:
             raise NotFound(f"topic {topic!r} has no partition {index}")
         limits = Limits(topic, self._broker.max_delay_ms(topic), 0)
         limits.check_due(max(effects.batch.due), self._env.clock.now_ms())
-        routed = {index: effects}
+        placed = await self._placer.place(info, index, effects, has_ids=has_ids, checks=False)
+        routed = {place: set(rows) for place, rows in placed.items()}
+        routed = routed or {index: set(range(effects.batch.count))}
         if cancels := [i for i, verb in enumerate(effects.verbs) if verb]:
             if len(cancels) * info.partitions > COPIES_MAX:
                 raise InvalidArgument(
@@ -159,11 +175,9 @@ class KafkaTransactions:
             places = await self._locator.route(info, some)
             if (now := self._broker.topic(topic)).is_sealing or now.partitions != info.partitions:
                 raise Overloaded(f"topic {topic!r} is being split; try again")
-            routed = {place: some.select(rows) for place, rows in places.items()} | routed
-        items = [
-            k.Item(_log(info, place), some.verbs, bytes(some.batch.blob), None)
-            for place, some in routed.items()
-        ]
+            for place, rows in places.items():
+                routed.setdefault(place, set()).update(cancels[row] for row in rows)
+        items = [_item(_log(info, place), effects, rows) for place, rows in routed.items()]
         producer_id, epoch, sequence, may_start = sequenced
         numbering = k.Numbering(_log(info, index), sequence, effects.batch.count, may_start)
         await self._send(key, Identity(producer_id, epoch), items, numbering)
@@ -264,6 +278,12 @@ class KafkaTransactions:
             for serial, one in entries
         ]
         return k.ItemsApplied(await self._broker.relay.receive(leader, request.source, entries))
+
+
+def _item(target: m.LogName, effects: Effects, rows: Collection[int]) -> k.Item:
+    """Return some rows of a batch as an item, in their order."""
+    some = effects if len(rows) == effects.batch.count else effects.select(sorted(rows))
+    return k.Item(target, some.verbs, bytes(some.batch.blob), None)
 
 
 async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:

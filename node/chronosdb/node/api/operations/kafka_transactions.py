@@ -30,6 +30,7 @@ class _Arguments(m.Message, frozen=True):
     batch: memoryview
     verbs: bytes
     sequenced: Sequenced
+    has_ids: bool
     caller: Caller
     offsets: Offsets
     commit: bool
@@ -68,13 +69,14 @@ class KafkaTransactionOperations(BaseSession):
         /,
         *,
         transactional_id: str,
+        has_ids: bool = True,
     ) -> None:
         """Durably add publishes and cancellations to a transaction. Works on any node."""
         key = self._key(transactional_id)
         effects = produced_effects(batch, verbs)
         self.policy.charge(effects.batch.count)
         transactions = self._backend.kafka_transactions
-        await transactions.hold_records(key, topic, partition, effects, sequenced)
+        await transactions.hold_records(key, topic, partition, effects, sequenced, has_ids=has_ids)
 
     @operation(Action.CONSUME, on_group, _Arguments)
     async def commit_offsets_in_transaction(

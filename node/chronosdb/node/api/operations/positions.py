@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 
 from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession
@@ -49,6 +50,7 @@ class _Produce(m.Message, frozen=True):
     batch: memoryview
     verbs: bytes
     sequenced: Sequenced | None
+    has_ids: bool
 
 
 def _read_or_consume(session: BaseSession, topic: str, *_: object) -> tuple[Permission]:
@@ -110,28 +112,45 @@ class PositionOperations(BaseSession):
 
     @operation(Action.PUBLISH, on_topic, _Produce, change_to_cancel)
     async def submit_produce(
-        self, topic: str, partition: int, batch: bytes, verbs: bytes, sequenced: Sequenced | None, /
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes,
+        verbs: bytes,
+        sequenced: Sequenced | None,
+        /,
+        *,
+        has_ids: bool = True,
     ) -> Callable[[], Awaitable[int | None]]:
         """Queue publishes and cancellations, with one `Verb` per event, on the partition's leader.
 
         The returned function waits for the commit. Its result is the first event's position, or
-        None unless all events fired immediately and in order.
+        None unless all events fired immediately and in order. `has_ids` is false if the producer has
+        given no record an id.
         """
         self._require(m.Replace, "producing with a Kafka client")
         effects = produced_effects(batch, verbs)
         count = effects.batch.count
         self.policy.charge(count)
         leader = await self._numbered(topic, partition)
-        partitions = self._broker.topic(topic).partitions
+        info = self._broker.topic(topic)
+        placer = self._backend.placer
+        forwarded = await placer.forwarded(leader, info, effects, has_ids=has_ids)
         outcome = Future[Placement | ChronosError]()
-        leader.produce(effects, sequenced, outcome.set)
+        produce = partial(leader.produce, effects, sequenced, forwarded)
+        if forwarded is None:
+            produce(outcome.set)
+        else:
+            self._broker.effect_gate.submit([info], produce, outcome.set)
 
         async def stored() -> int | None:
             if isinstance(placement := await outcome.get(), ChronosError):
                 raise placement
+            if forwarded is not None:
+                await placer.wait_for_arrival(leader, forwarded)
             if placement.offsets is None:
                 return await first_position(leader, placement.first_offset, count)
-            await cancel_elsewhere(self._router, leader, partitions, effects)
+            await cancel_elsewhere(self._router, leader, info.partitions, effects)
             return None
 
         return stored

@@ -112,13 +112,19 @@ class _Production:
         session = self._call.session
         verbs = bytes(decoder.verbs)
         sequenced = self._sequenced(topic, index, header)
+        has_ids = decoder.has_ids
         if not header.is_transactional:
-            stored = await session.submit_produce(topic, index, events, verbs, sequenced)
+            stored = await session.submit_produce(
+                topic, index, events, verbs, sequenced, has_ids=has_ids
+            )
             self._waits.append(partial(self._wait, topic, header, stored, result))
         elif self._transactional_id and sequenced is not None:
             arguments = topic, index, events, verbs, sequenced
             held = partial(
-                session.produce_in_transaction, *arguments, transactional_id=self._transactional_id
+                session.produce_in_transaction,
+                *arguments,
+                transactional_id=self._transactional_id,
+                has_ids=has_ids,
             )
             self._holds.append(partial(self._wait, topic, header, held, result))
         else:

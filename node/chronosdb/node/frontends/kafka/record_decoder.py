@@ -145,6 +145,8 @@ class RecordDecoder:
         self._plain_names = set(INTERPRETED)
         #: One `Verb` per record.
         self.verbs = bytearray(header.records)
+        #: Whether any record has named its id.
+        self.has_ids = False
 
     def steps(self, data: bytes) -> Iterator[None]:
         """Decode the records, pausing between steps. Raises KafkaError."""
@@ -215,6 +217,7 @@ class RecordDecoder:
         """Handle an event id, an empty key and a null value."""
         if EVENT_ID in own:
             self._ids[index] = _event_id(own[EVENT_ID])
+            self.has_ids = True
         if key == b"":
             meta[EMPTY_KEY] = True
         if value is None:

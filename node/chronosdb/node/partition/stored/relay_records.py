@@ -56,7 +56,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KafkaEntry(Entry, frozen=True, array_like=True, gc=False):
-    """An entry of a Kafka transaction: either effects, or a group's offset and no verbs."""
+    """An entry of a Kafka producer: either effects, or a group's offset and no verbs."""
 
     offset: Group | None
 
@@ -67,10 +67,21 @@ class KafkaEntry(Entry, frozen=True, array_like=True, gc=False):
         return super().weight + text
 
 
+class _Enqueued(Entry, frozen=True, array_like=True, gc=False):
+    """An entry in an ENQUEUE record. Only a `KafkaEntry` has the last field (feature level 6)."""
+
+    offset: Group | bool | None = False
+
+    def entry(self) -> Entry:
+        if isinstance(self.offset, bool):
+            return Entry(self.target, self.verbs, self.batch)
+        return KafkaEntry(self.target, self.verbs, self.batch, self.offset)
+
+
 Numbered = tuple[Serial, Entry]
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
+_decode_entries = msgspec.msgpack.Decoder(list[_Enqueued]).decode
 _decode_received = msgspec.msgpack.Decoder(dict[bytes, Serial]).decode
 _decode_relayed = msgspec.msgpack.Decoder(tuple[LogName, Serial]).decode
 
@@ -116,7 +127,7 @@ def relayed(target: LogName, serial: Serial, ts_ms: int, epoch: int) -> Draft:
 def read_enqueue(record: Record) -> list[Numbered]:
     """Decode an ENQUEUE record, and number its entries."""
     entries = enumerate(_decode_entries(record.body))
-    return [(Serial(record.ts_ms, record.next_lsn, i), entry) for i, entry in entries]
+    return [(Serial(record.ts_ms, record.next_lsn, i), one.entry()) for i, one in entries]
 
 
 def read_received(record: Record) -> dict[bytes, Serial]:

@@ -7,14 +7,16 @@ state survives restarts and failovers: one recognizes a retry, and one holds the
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from typing_extensions import override
 
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.relay_records import KafkaEntry
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.effects import EffectPlan, Reads
+from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
@@ -30,6 +32,8 @@ _PRODUCER_RESULT_ID: Final = struct.Struct(">q")
 _BATCH_RESULT_ID: Final = struct.Struct(">qhii")
 #: The stored result of a batch whose records did not all become new events.
 _SCATTERED: Final = 2**63 - 1
+#: The most that an outbox entry takes for its target's name and its batch's header.
+_ENTRY_BYTES: Final = 384
 
 
 class OutOfSequence(Conflict):
@@ -103,6 +107,20 @@ class ProducedBatch(EventBatch):
         return same_time and (self.key(i), self.payload(i)) == (other.key(j), other.payload(j))
 
 
+class Forwarded(NamedTuple):
+    """The parts of a batch that does not all belong to the partition to which it was sent."""
+
+    #: The rows that do.
+    own: Sequence[int]
+    #: The others, for the partition's outbox.
+    entries: Sequence[KafkaEntry]
+
+    @property
+    def nbytes(self) -> int:
+        """An upper bound on what the entries add to a record, besides their rows."""
+        return sum(_ENTRY_BYTES + len(entry.verbs) for entry in self.entries)
+
+
 class ProduceProposal(PublishProposal):
     """A request to publish and cancel events atomically, once, and in the producer's order.
 
@@ -110,9 +128,22 @@ class ProduceProposal(PublishProposal):
     """
 
     def __init__(
-        self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome, acks: Acks
+        self,
+        effects: Effects,
+        sequenced: Sequenced | None,
+        outcome: PublishOutcome,
+        acks: Acks,
+        forwarded: Forwarded | None = None,
     ) -> None:
+        self._count = effects.batch.count
+        self._forwarded = forwarded
+        nbytes = len(effects.batch.blob)
+        if forwarded is not None and forwarded.own:
+            own = effects.select(forwarded.own)
+            effects = Effects(own.verbs, ProducedBatch(own.batch.blob))
         super().__init__(effects.batch, outcome, acks)
+        if forwarded is not None:
+            self.nbytes = nbytes + forwarded.nbytes
         self._effects = effects
         self._sequenced = sequenced
         self._reads: Reads = {}
@@ -127,7 +158,7 @@ class ProduceProposal(PublishProposal):
 
     def _stage_once(self, staging: Staging, sequenced: Sequenced) -> list[Draft]:
         """Stage an idempotent producer's batch, or repeat its result if it is stored already."""
-        count = self._batch.count
+        count = self._count
         if (first := earlier_result(staging, sequenced, count)) is not None:
             self._placement = Placement(first, () if first == _SCATTERED else None)
             return []
@@ -137,6 +168,15 @@ class ProduceProposal(PublishProposal):
         return [*parts, *store_results(staging, sequenced, count, result)]
 
     def _stage(self, staging: Staging) -> list[Draft]:
+        if self._forwarded is None:
+            return self._stage_own(staging)
+        queued = enqueue(staging, self._forwarded.entries)
+        own = self._stage_own(staging) if self._forwarded.own else []
+        staging.has_effects = True
+        self._placement = Placement(staging.next_offset, ())
+        return [*own, *queued]
+
+    def _stage_own(self, staging: Staging) -> list[Draft]:
         if not any(self._effects.verbs):  # Only publishes.
             return self._stage_events(staging)
         plan = EffectPlan(staging, self._effects, self._reads)

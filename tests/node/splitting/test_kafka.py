@@ -1,0 +1,113 @@
+"""A Kafka producer keeps its deduplication and its key order through a split (I5, I33)."""
+
+import pytest
+import trio
+
+from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.raft.machine.view import FORMER_COUNT_MS
+from tests.node.splitting.support import KEYS, home
+from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record
+from tests.support.kafka_producer import Producer
+
+#: Of four partitions, this key belongs to the last.
+KEY = next(key for key in KEYS if home(key, 4) == 3).encode()
+
+
+def timer(value=b"v", key=KEY, **options):
+    return record(value, key=key, event_id="timer", delay_ms=3_600_000, **options)
+
+
+async def stored(db):
+    return [(one.partition, one.key, one.payload) async for one in db.replay("t")]
+
+
+@pytest.mark.parametrize("key", [KEY, None])
+@pytest.mark.parametrize("later_s", [0, FORMER_COUNT_MS / 1000])
+async def test_a_repeated_id_is_a_duplicate_in_every_partition(clock, key, later_s):
+    async with kafka_broker(clock) as (node, db, raw):
+        await raw.produce(timer(key=key))
+        await db.split_topic("t", 4)
+        clock.jump(later_s)
+        await trio.sleep(1)
+        producer = await RawKafka.connect(node)
+        for partition in range(4):
+            again = timer(key=key, timestamp=partition)
+            assert not (await producer.produce(again, partition=partition)).error_code
+        assert await db.count_pending("t") == 1
+        assert [one async for one in db.dlq.list("t")] == []
+
+
+async def test_a_repeated_id_with_other_content_is_refused_in_every_partition(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await raw.produce(timer())
+        await db.split_topic("t", 4)
+        for partition in range(4):
+            result = await raw.produce(record(), timer(b"other"), partition=partition)
+            assert result.error_code == ErrorCode.invalid_record
+        assert len(await stored(db)) == 1
+
+
+async def test_records_for_the_former_count_follow_their_keys_once_and_in_order(clock):
+    def batch(value):
+        return [record(value, key=key.encode()) for key in KEYS]
+
+    async with kafka_broker(clock) as (node, db, raw):
+        await raw.produce(*batch(b"1"), sequence=0)
+        await db.split_topic("t", 4)
+        assert (await raw.produce(*batch(b"2"), sequence=len(KEYS))).base_offset < 0
+        await node.crash()
+        await node.start()
+        again = await RawKafka.connect(node)
+        assert not (await again.produce(*batch(b"2"), sequence=len(KEYS))).error_code
+        for key in KEYS:
+            await again.produce(record(b"3", key=key.encode()), partition=home(key, 4))
+        found = await stored(db)
+    for key in KEYS:
+        own = [(partition, value) for partition, of, value in found if of == key.encode()]
+        assert own == [(home(key, 4), value) for value in (b"1", b"2", b"3")]
+
+
+async def test_a_record_stays_where_it_was_sent_once_producers_know_the_count(clock):
+    async with kafka_broker(clock) as (node, db, raw):
+        await db.split_topic("t", 4)
+        await raw.produce(record(b"elsewhere", key=KEY), partition=1)
+        clock.jump(FORMER_COUNT_MS / 1000)
+        await trio.sleep(1)
+        await (await RawKafka.connect(node)).produce(record(b"late", key=KEY))
+        assert sorted(await stored(db)) == [(0, KEY, b"late"), (1, KEY, b"elsewhere")]
+
+
+async def test_a_cancel_follows_its_record(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.split_topic("t", 4)
+        await raw.produce(timer(), record(None, key=KEY, event_id="timer"))
+        assert (await db.get("t", "timer", key=KEY)).state == "cancelled"
+
+
+async def test_a_transaction_is_placed_in_the_same_way(clock):
+    async with kafka_broker(clock) as (node, db, raw):
+        await raw.produce(timer())
+        await db.split_topic("t", 4)
+        producer = await Producer.start(node)
+        await producer.write(timer(), partition=1)
+        await producer.write(record(b"new", key=KEY))
+        assert not await producer.end()
+        assert await stored(db) == [(3, KEY, b"v"), (3, KEY, b"new")]
+
+
+async def test_another_node_is_searched_and_sent_the_records(clock):
+    async with kafka_cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+        key = next(key for key in KEYS if home(key, 6) == 3).encode()
+        await db.publish("t", b"v", message_id="timer", key=key, after=3600)
+        await db.split_topic("t", 6)
+        leaders = (await nodes.wait_for_leaders()).leaders
+        assert leaders[0] != leaders[3]
+        raw = await RawKafka.connect(nodes[leaders[0]])
+        assert not (await raw.produce(timer(key=key), record(b"new", key=key))).error_code
+        assert await stored(db) == [(3, key, b"v"), (3, key, b"new")]
+
+
+async def test_the_dry_run_and_the_split_say_which_order_is_not_kept(clock):
+    async with kafka_broker(clock) as (_, db, _):
+        assert "CRC-32" in (await db.split_topic("t", 2, dry_run=True)).detail
+        assert "CRC-32" in (await db.split_topic("t", 2)).detail
