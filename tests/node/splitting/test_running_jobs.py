@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import LeaseLost
+from tests.node.backup.support import drain, source
 from tests.node.splitting.support import KEYS, home
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
@@ -263,3 +264,18 @@ async def test_a_second_split_waits_for_the_jobs_of_the_first_and_holds_nothing(
         await job.ack()
         await split(db)
         assert await received(events, 1) == []
+
+
+async def test_a_backup_never_has_a_jobs_ack_without_its_effects(clock):
+    async def commit():
+        async with job.transaction() as tx:
+            tx.publish("t", b"", message_id="effect", key=STAYS)
+        events.close()
+        await trio.sleep(1)
+
+    async with source(clock, partitions=1) as (_, db, vault), join(db, "ordered") as events:
+        job = await start(db, events)
+        await split(db, 2)
+        await vault.create(db, before=("describe", 2, commit))
+    async with vault.restored() as db:
+        assert await drain(db) == ["effect"]
