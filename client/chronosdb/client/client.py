@@ -237,8 +237,8 @@ class Client:
         Args:
             name: The topic.
             partitions: The new count: the present one times a power of two.
-            max_pause: How long deliveries may wait for the running jobs to end; a minute by
-                default. If a job runs for longer, the split is given up.
+            max_pause: How long deliveries may wait for jobs that cannot keep their leases, such as
+                those of clients before 0.5.0; a minute by default. Then the split is given up.
             dry_run: Only check the split, and return how many bytes it would copy.
             wait: Return when the split has ended, instead of when it has begun.
             on_progress: Called with the status while this waits.

@@ -25,8 +25,8 @@ from chronosdb.wire.units import format_bytes, parse_duration_ms
     "--max-pause",
     metavar="DURATION",
     callback=parsed_by(parse_duration_ms),
-    help="How long deliveries may wait for the running jobs to end. If a job runs for longer, the"
-    " split is given up.  [default: 1m]",
+    help="How long deliveries may wait for jobs that cannot keep their leases, such as those of"
+    " clients before 0.5.0. After that, the split is given up.  [default: 1m]",
 )
 @click.option("--dry-run", is_flag=True, help="Only check the split, and show what it would copy.")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the split has begun.")
@@ -46,9 +46,9 @@ def split(
 ) -> None:
     """Multiply the partitions of the topic NAME while it is in use.
 
-    Events, ids, key order and every group's progress carry over. Deliveries pause at the end, until
-    the running jobs have finished. The split goes on if this command is interrupted: run it again to
-    wait for it. Partitions cannot be merged again.
+    Events, ids, key order and every group's progress carry over, and running jobs go on. Publishes
+    and deliveries pause for a few seconds at the end. The split goes on if this command is
+    interrupted: run it again to wait for it. Partitions cannot be merged again.
     """
     if (partitions is not None) + shows + cancel != 1:
         raise click.UsageError("Give exactly one of --partitions N, --status and --cancel.")

@@ -2,7 +2,8 @@
 
 A transaction chooses the partitions of its effects before it is committed, and the relay sends them
 there later. While a topic is being sealed, this gate admits no further effects for it. The split
-then waits until those that were admitted have arrived.
+then waits until those that were admitted have arrived. The same holds for effects from the topic,
+because the copies of a log must not inherit its outbox.
 """
 
 from __future__ import annotations

@@ -103,7 +103,7 @@ class Survey:
         return next(filter(None, (one.unknown_leases for one in self._current.values())), "")
 
     def drain_obstacle(self) -> str:
-        """Tell whether no event of the topic is running, and all of its partitions can be sealed."""
+        """Say why the topic cannot be sealed yet, or return ""."""
         for index in range(self._topic.partitions):
             if (leader := self._leaders.get(index)) is None:
                 return f"partition {index} has no leader"

@@ -46,7 +46,7 @@ class SplitPhase(StrEnum):
 
     #: Each replica copies its log for the new partitions. Clients notice nothing.
     COPYING = "copying"
-    #: The leaders deliver nothing, and wait for the running jobs to end.
+    #: The leaders deliver nothing, and wait for the jobs that could not keep their leases.
     DRAINING = "draining"
     #: The leaders stop writing, and the copies catch up.
     SEALING = "sealing"

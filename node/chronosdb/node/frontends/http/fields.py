@@ -283,7 +283,7 @@ _CLUSTER: Final = {
     "settings": 'Topic settings by name. Requests also take text such as "5m", "10GB" or "all".',
     "severity": "How urgent the problem is.",
     "NewSplit.dry_run": "Only check the split, and report how much it would copy.",
-    "NewSplit.max_pause": "How long deliveries may wait for the running jobs. Default: a minute.",
+    "NewSplit.max_pause": "How long to wait for jobs that cannot be resumed. Default: a minute.",
     "NewSplit.partitions": "The new number of partitions: the present one times a power of two.",
     "SplitStatus.copied_bytes": "How much the nodes have copied.",
     "SplitStatus.detail": "What the split waits for, or why it failed.",

@@ -39,7 +39,7 @@ class TopicChange(Input):
 
 
 class NewSplit(Input):
-    """The new partition count, and how long deliveries may wait for the running jobs."""
+    """The new partition count, and how long deliveries may wait for jobs that cannot be resumed."""
 
     partitions: Annotated[int, Meta(ge=1, le=2**31 - 1)]
     max_pause: Duration | None = None
