@@ -81,7 +81,9 @@ async def test_a_cancel_follows_its_record(clock):
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 4)
         await raw.produce(timer(), record(None, key=KEY, event_id="timer"))
-        assert (await db.get("t", "timer", key=KEY)).state == "cancelled"
+        event = await db.get("t", "timer", key=KEY)
+        assert event.partition == 3
+        assert event.state == "cancelled"
 
 
 async def test_a_transaction_is_placed_in_the_same_way(clock):

@@ -70,7 +70,7 @@ class Placer:
         if topic.was_just_split(self._now_ms()):
             ancestry = Ancestry.of(topic)
             keys = batch.keys()
-            places = [ancestry.now_in(index, key) if key else index for key in keys]
+            places = [ancestry.now_in(index, key, offset=-1) if key else index for key in keys]
         if has_ids:
             clashes = await self._follow_repeats(topic, index, effects, places)
             if checks and clashes:
