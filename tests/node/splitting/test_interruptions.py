@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
+from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.splitting.support import KEYS, drain, fill, folders
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
@@ -106,7 +107,7 @@ async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clo
 
 
 async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
-    async with cluster(clock, lease_grace_ms=0) as nodes, nodes.library(timeout_s=30) as db:
+    async with mixed(clock, NAMES, level=5) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
         leader, stale = (name for name in nodes.nodes if name != controller)
