@@ -117,7 +117,8 @@ async def test_a_last_failure_makes_a_dead_letter(clock, how):
         await getattr(job, how)(reason="hopeless")
         assert await received(events, LONG_S) == []
         [letter] = [one async for one in db.dlq.list("t")]
-        assert (letter.reason, letter.attempts) == ("hopeless", 2)
+        assert letter.reason == "hopeless"
+        assert letter.attempts == 2
 
 
 async def test_a_transaction_commits_once_for_events_that_have_parted(site):
@@ -140,10 +141,25 @@ async def test_a_lease_that_times_out_is_retried_and_commits_nothing(clock):
         job = await events.receive(1)
         await split(db)
         again = await events.receive(LONG_S)
-        assert (again.partition, again.attempt) == (1, 2)
+        assert again.partition == 1
+        assert again.attempt == 2
         with pytest.raises(LeaseLost):
             async with job.transaction() as tx:
                 tx.publish("t", b"", message_id="effect")
+
+
+async def test_an_erased_job_may_end_but_commits_nothing(site):
+    async with site() as (_, db), join(db, "shared") as events:
+        failing = await start(db, events, "failing")
+        committing = await start(db, events, "committing")
+        await split(db)
+        await db.erase("t", key=MOVES)
+        await failing.extend(1)
+        await failing.nack(0)
+        with pytest.raises(LeaseLost):
+            async with committing.transaction() as tx:
+                tx.publish("t", b"", message_id="effect")
+        assert await received(events, 1) == []
 
 
 async def test_an_ack_counts_after_its_lease_has_ended(site):

@@ -20,9 +20,11 @@ from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition import pending
 from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.split_messages import EraseLoans
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded
@@ -47,8 +49,22 @@ class Withdrawer:
                 holders = Holders(self._consumers, leader)
                 held.update(name for name in leader.groups if holders.add(name, positions))
                 await holders.inquire(release=True)
+                await self._erase_loans(leader, positions, held)
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
+
+    async def _erase_loans(self, leader: Partition, positions: RunSet, held: set[str]) -> None:
+        """End the leases that the parent partition has on erased events, so that none commits."""
+        for name in leader.lending():
+            saved = leader.groups.get(name)
+            if saved is None or saved.loans is None:
+                continue
+            if runs := [part for run in positions for part in saved.lent.overlaps(*run)]:
+                held.add(name)
+                address = leader.id.topic, saved.loans.parent, leader.ancestry.partitions
+                await self._broker.router.call(
+                    EraseLoans(*address, name, memoryview(encode_runs(runs)))
+                )
 
     async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
         """Cancel an id's events, or withdraw them from the groups that have not started them."""

@@ -20,7 +20,13 @@ from chronosdb.node.peers.kafka_messages import (
     RelayItems,
     RepeatsFound,
 )
-from chronosdb.node.peers.split_messages import AskLoans, PassAck, SplitSurvey, SurveySplit
+from chronosdb.node.peers.split_messages import (
+    AskLoans,
+    EraseLoans,
+    PassAck,
+    SplitSurvey,
+    SurveySplit,
+)
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
     StatelessRequest,
@@ -537,6 +543,7 @@ _ROUTED: Final = (
     CheckRuns,
     EraseKey,
     EraseCopies,
+    EraseLoans,
     LocateErasures,
     FindLetter,
     FindUnstable,

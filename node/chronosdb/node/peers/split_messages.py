@@ -82,7 +82,9 @@ class EndedLoan(Struct, frozen=True, array_like=True):
     start: Count
     stop: Count
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]
-    how: Literal["acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected"]
+    how: Literal[
+        "acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected", "erased"
+    ]
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None = None
     reason: Reason = ""
     error: ErrorTrace | None = None
@@ -120,3 +122,15 @@ class PassAck(Call[Done], frozen=True, array_like=True, tag=588):
     group: Name
     runs: memoryview
     since_ms: Millis
+
+
+class EraseLoans(Call[Done], frozen=True, array_like=True, tag=591):
+    """Have a parent end its leases on lent events that are being erased; see `AskLoans`."""
+
+    level = 6
+
+    topic: Name
+    partition: PartitionId
+    partitions: Count
+    group: Name
+    runs: memoryview

@@ -31,7 +31,7 @@ from chronosdb.node.partition.stored.records import LoanEnd, Run
 from chronosdb.node.partition.views.loans import Loans
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.split_messages import AskLoans, EndedLoan, LoansEnded, PassAck
+from chronosdb.node.peers.split_messages import AskLoans, EndedLoan, EraseLoans, LoansEnded, PassAck
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.tasks import run_each
@@ -75,6 +75,7 @@ class LoanCollector:
         self._lanes = Lanes[tuple[Partition, str], tuple[Partition, str]]()
         self._nursery: trio.Nursery | None = None
         broker.router.serve(AskLoans, self._answer, LOANS)
+        broker.router.serve(EraseLoans, self._erase)
         broker.router.serve(PassAck, self._take_ack)
 
     def led(self, partition: Partition) -> None:
@@ -146,6 +147,17 @@ class LoanCollector:
         causes = {} if group is None or group.borrowed is None else group.borrowed.causes
         ends = islice(_ends(_loans(parent, request.group), asked), _ENDS_MAX)
         return LoansEnded([_explained(end, causes) for end in ends])
+
+    async def _erase(self, parent: Partition, request: EraseLoans) -> Done:
+        def erase(outcome: Outcome) -> None:
+            borrowed = self._opened(parent, request.group).borrowed
+            runs = decode_runs(request.runs)
+            done = borrowed.settle(runs, "erased", outcome) if borrowed else outcome
+            done(None)
+
+        if _loans(parent, request.group).borrowed:
+            await await_callback_in_time(erase)
+        return Done(NO_REQUEST)
 
     def _pass_on(
         self,

@@ -76,28 +76,28 @@ class Borrowed:
             self._end(LoanEnd(start, stop, 1, "unstarted"))
 
     def forget(self, runs: Iterable[Run]) -> list[Run]:
-        """End the loans and the leases of acked events, and return those that were borrowed."""
-        acked = [part for run in runs for part in self.positions.remove(*run)]
-        for run in acked:
+        """End the loans and the leases of settled events, and return those that were borrowed."""
+        ended = [part for run in runs for part in self.positions.remove(*run)]
+        for run in ended:
             self.leases.settle(*run)
-        return acked
+        return ended
 
-    def ack(self, runs: Iterable[Run], outcome: Outcome) -> Outcome:
-        """Log the ack of the borrowed events among `runs`.
+    def settle(self, runs: Iterable[Run], how: LoanEnding, outcome: Outcome) -> Outcome:
+        """Log that the borrowed events among `runs` are acked or erased, whoever holds them.
 
-        Return the callback for the ack of the others. `outcome` is called after both are committed.
+        Return a callback for the caller's own write. `outcome` is called after both have ended.
         """
-        if not (acked := self.forget(runs)):
+        if not (ended := self.forget(runs)):
             return outcome
         errors: list[ChronosError | None] = []
 
         def committed(error: ChronosError | None) -> None:
             errors.append(error)
-            if len(errors) > len(acked):
+            if len(errors) > len(ended):
                 outcome(next(filter(None, errors), None))
 
-        for start, stop in acked:
-            self._end(LoanEnd(start, stop, 1, "acked"), committed)
+        for start, stop in ended:
+            self._end(LoanEnd(start, stop, 1, how), committed)
         return committed
 
     def extend(

@@ -530,7 +530,7 @@ class Group:
         acked = self._acked(runs, end, member)
         if leased - self.queue.leased < expected:
             outcome = partial(self.pass_on, self, runs, outcome)
-        return acked, self.borrowed.ack(runs, outcome) if self.borrowed else outcome
+        return acked, self.borrowed.settle(runs, "acked", outcome) if self.borrowed else outcome
 
     def ack_moved(self, runs: Sequence[Run], since_ms: int, outcome: Outcome) -> None:
         """Ack events that a split has moved here, for a worker that has them from the parent."""
@@ -737,7 +737,8 @@ class Group:
 
         Their handlers may finish as usual. Nothing else withdraws a started event from all groups.
         """
-        return any(self.host.withdrawn(*run) for run in runs)
+        loans = self.saved.loans
+        return any(self.host.withdrawn(*run) or (loans and loans.was_erased(*run)) for run in runs)
 
     def expire(self, now: Instant) -> None:
         """End the leases whose ack deadline has passed."""

@@ -80,7 +80,7 @@ def _requeue(group: Group, ends: Iterable[LoanEnd]) -> None:
                 unit = group.host.unit()
                 group.queue.abort(start, stop, PARENT, attempt, now_ms=now_ms, unit=unit)
             else:
-                counts = end.how == "interrupted"
+                counts = end.how != "unstarted"
                 group.queue.requeue(
                     start, stop, PARENT, attempt, now_ms=now_ms, counts_attempt=counts
                 )

@@ -223,7 +223,7 @@ class RosterChange(msgspec.Struct, frozen=True, array_like=True):
 #: How a lease has ended. "unstarted", "interrupted" and "crashed" are the causes of a release. "failed"
 #: is a nack or a timeout, "postponed" a nack that does not count, and "rejected" a final one.
 LoanEnding: TypeAlias = Literal[
-    "acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected"
+    "acked", "unstarted", "interrupted", "crashed", "failed", "postponed", "rejected", "erased"
 ]
 
 

@@ -60,6 +60,12 @@ class Loans:
         """Return the ends that an ack of `runs` gives to borrowed events."""
         return [LoanEnd(*part, 1, "acked") for run in runs for part in self.borrowed.overlaps(*run)]
 
+    def was_erased(self, start: int, stop: int) -> bool:
+        """Tell whether an erasure has ended the lease on any borrowed event in `[start, stop)`."""
+        return any(
+            end.how == "erased" and start < end.stop and end.start < stop for end in self.ends
+        )
+
     def end(self, end: LoanEnd) -> None:
         """Apply the end of a lease. If an event has several, the first counts."""
         self.lent.remove(end.start, end.stop)
