@@ -17,6 +17,7 @@ from celery.exceptions import TaskRevokedError
 from chronosdb.client.sync import connect
 from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.celery.revocation import Revocations
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
 from tests.contrib.celery_support import Site, close_clients, result_of, until
@@ -69,6 +70,14 @@ def test_a_countdown_waits_in_the_database_under_the_tasks_id(shop, db):
     assert event.state == "pending"
     assert event.meta["task"] == "record"
     assert shop.app.control.inspect(limit=1, timeout=20).scheduled() == {"one@test": []}
+
+
+def test_a_task_that_is_rescheduled_runs_at_its_new_time(shop, db):
+    task = shop.send("record", "sooner", countdown=86400)
+    due_s = time.time() + 0.2
+    db.reschedule("celery", task.id, at=dt.datetime.fromtimestamp(due_s, dt.UTC))
+    assert result_of(task) == "sooner"
+    assert shop.times("sooner")[0] >= due_s
 
 
 @pytest.mark.parametrize("countdown", [0, 0.1])
@@ -188,6 +197,25 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
     assert {one.state for one in revoked} == {"REVOKED"}
 
 
+def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, name, monkeypatch):
+    site.app.control.ping(timeout=0.01)
+    with site.app.connection() as connection:
+        site.app.control.mailbox.get_queue("listener")(connection).declare()
+        broadcasts = f"{name}.celery.pidbox__broadcast"
+        heard = []
+        withdraw = Revocations.withdraw
+
+        def count_and_withdraw(*arguments):
+            heard.extend(db.replay(broadcasts, by="published"))
+            withdraw(*arguments)
+
+        monkeypatch.setattr(Revocations, "withdraw", count_and_withdraw)
+        ids = [site.send("record", str(n), countdown=86400).id for n in range(5)]
+        site.app.control.revoke(ids[:4])
+    assert any(b"revoke" in event.payload for event in heard)
+    assert [event.message_id for event in db.pending(f"{name}.celery")] == ids[4:]
+
+
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])
 def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp_path, pool):
     site = Site(f"chronos://{server}/{name}", tmp_path, result_backend="rpc://")
@@ -197,6 +225,10 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
         assert result_of(site.send("flaky", "retried", 0.05)) == 2
         result = site.send("blocked", "long")
         until(lambda: site.times("long"))
+        if pool == "prefork":
+            # At a shutdown, Celery forgets a task whose start the child has not reported yet. That
+            # child then waits 30 s for its result to be read.
+            until(lambda: site.app.control.inspect(limit=1, timeout=20).active()["one@test"])
         worker.terminate()
         time.sleep(1)
         assert db.story(f"{name}.celery", result.id).of("celery").state == "running"

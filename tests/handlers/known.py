@@ -16,8 +16,6 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-_WAITS = ("no_idle_capacity", "no_overtaking")
-_TWIN = ("as_good_as_redis",)
 KNOWN = (
     # Splits
     Known("A split's copies stay for good", ("copies_go_away",)),
@@ -26,26 +24,6 @@ KNOWN = (
         ("counts_are_exact",),
         ("upcoming", "after a split"),
     ),
-    # Buffers
-    Known(
-        "Jobs that were killed twice run alone for their whole length", _WAITS, ("after two kills",)
-    ),
-    Known("A worker starts its buffer after a forced reset", ANY, ("across a reset",)),
-    # Clients
-    Known(
-        "A thawed producer waits on a forgotten connection", ("publishes_are_served",), ("thawed",)
-    ),
-    Known(
-        "A Celery task that is moved earlier waits in a worker until its former time",
-        ("every_job_is_done", "groups_drain"),
-        ("celery", "rescheduled"),
-    ),
-    Known(
-        "A revocation of many tasks comes late",
-        _TWIN,
-        ("tasks that started after their revocation",),
-    ),
-    Known("A ping waits behind task events", _TWIN, ("seconds for a ping",)),
 )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
+from functools import lru_cache
 from itertools import groupby
 from math import inf
 from typing import NamedTuple
@@ -67,6 +68,7 @@ def _excused(view):
     return union(found)
 
 
+@lru_cache(maxsize=1)
 def _waits(view):
     """Return the periods in which each job could have had its first call."""
     excused = _excused(view)
@@ -95,8 +97,8 @@ def _key_is_held(view, job, until_s):
     found = [(0, earlier[-1].start_s + 1 / rate)] if earlier else []
     # An earlier job that has expired or was cancelled in the end was the one that waited.
     for other, publish in view.history.publishes.items():
-        is_ahead = other.key == job.key and other is not job and not view.precedes(job, other)
-        if is_ahead and view.first_start_s(other) > until_s:
+        is_later = other.key == job.key and view.first_start_s(other) > until_s
+        if is_later and other is not job and not view.precedes(job, other):
             found.append((publish.called_s, min(publish.expires_s, _cancelled_s(view, other))))
     limit = 1 if view.group.mode == "keyed" else view.tightest("key_concurrency", 0, until_s)
     if limit < inf:
@@ -111,6 +113,7 @@ def _cancelled_s(view, job):
     return max((one.returned_s for one in changes), default=inf)
 
 
+@lru_cache(maxsize=4096)
 def _freed_s(view, call):
     """Return when a call's key is free again at the latest."""
     if call.has_failed or view.may_have_lost_lease(call):
@@ -131,17 +134,22 @@ def _free_periods(view, life):
 def _isolating(view, calls):
     """Yield when a worker ran a job alone, to learn whether that has killed other workers (I19).
 
-    That is known once the job has run for longer than it did in those workers.
+    That takes twice as long as the job ran in those workers, as far as the node knows, and 5 s.
     """
     previous_s = 0.0
     for call in calls:
         crashes = [one for one in view.by_job[call.job] if one.start_s < call.start_s]
         crashes = [one for one in crashes if one.life.was_killed]
         if len(crashes) > 1:
-            longest_s = max(one.life.left_s - one.start_s for one in crashes)
+            longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, crashes[-1].life.left_s)
-            yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 1)
+            yield since_s, min(call.end_s, call.start_s + 2 * longest_s + 5)
             previous_s = call.end_s
+
+
+def _missed_s(view, life):
+    """Return when the node takes a killed worker to have crashed."""
+    return life.left_s + (view.program.ack_timeout_s if life.plan.kind in OVER_HTTP else 0.5)
 
 
 def no_idle_capacity(view):
