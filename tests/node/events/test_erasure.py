@@ -1,6 +1,7 @@
 """Erasing a key hides its events at once, and later removes their bytes from every replica."""
 
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from random import Random
 
 import numpy as np
@@ -21,6 +22,7 @@ from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
 from chronosdb.node.partition.stored import records
 from chronosdb.raft import FeatureLevel
+from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import source
 from tests.node.metadata.test_feature_level import install, roll
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
@@ -529,3 +531,18 @@ async def test_an_erasure_reports_its_events_although_a_response_is_lost(
             answer = await Api(node).post("/topics/t/erase", key="gone")
             assert answer["events"] == 6
             assert answer["pending"] == 5
+
+
+async def test_no_group_gets_an_event_while_its_erasure_waits_for_a_worker(clock):
+    async with broker(clock) as node, node.library() as db, trio.open_nursery() as nursery:
+        await db.create_topic("t")
+        await db.create_group("t", "late", mode="shared")
+        await db.publish("t", CANARY, key="ann")
+        silent = await node.connect()
+        fields = 1, "t", "g", "shared", "earliest", 1, "", True, 0, 0, "", 0, True
+        await silent.call(Subscribe, *fields)  # It is asked for its buffer, and never answers.
+        await silent.next_event()
+        nursery.start_soon(partial(db.erase, "t", key="ann"))
+        await trio.sleep(0.1)
+        async with db.consume("t", group="late", mode="shared") as events:
+            assert await events.receive(1) is None

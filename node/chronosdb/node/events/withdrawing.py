@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
-from itertools import groupby
+from itertools import groupby, starmap
 from typing import Final
 
 import numpy as np
@@ -47,20 +47,24 @@ class Withdrawer:
         async with leader.withdrawals.turn() as held:
             if positions := _not_withdrawn(leader, positions):
                 holders = Holders(self._consumers, leader)
-                held.update(name for name in leader.groups if holders.add(name, positions))
+                for name, saved in leader.groups.items():
+                    # A group that has yet to get the events must not get them during the wait.
+                    if holders.add(name, positions) or any(
+                        starmap(saved.cursor.unsettled, positions)
+                    ):
+                        held.add(name)
                 await holders.take_back()
-                await self._erase_loans(leader, positions, held)
+                await self._erase_loans(leader, positions)
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
 
-    async def _erase_loans(self, leader: Partition, positions: RunSet, held: set[str]) -> None:
+    async def _erase_loans(self, leader: Partition, positions: RunSet) -> None:
         """End the leases that the parent partition has on erased events, so that none commits."""
         for name in leader.lending():
             saved = leader.groups.get(name)
             if saved is None or saved.loans is None:
                 continue
             if runs := [part for run in positions for part in saved.lent.overlaps(*run)]:
-                held.add(name)
                 address = leader.id.topic, saved.loans.parent, leader.ancestry.partitions
                 await self._broker.router.call(
                     EraseLoans(*address, name, memoryview(encode_runs(runs)))
