@@ -85,6 +85,7 @@ def example_records() -> list[Draft]:
         clock_record((Correction(9, 5),), second, 1),
         records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
         *hide(Hidden(2, PendingSet(), PendingSet()), 100, second, 1),
+        records.loans(records.LoanChange("g", [records.LoanEnd(0, 1, 1, "failed", 9)]), second, 1),
         records.seal(second, 1),
     ]
 
