@@ -33,10 +33,10 @@ from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects
-from chronosdb.wire.errors import Overloaded, ids_taken
+from chronosdb.wire.errors import ids_taken
 
 _CONCURRENT_SEARCHES: Final = 16
-_POLL_S: Final = 0.1
+_ARRIVAL_S: Final = 1.0
 
 #: The row of a batch, and a partition.
 _Places = set[tuple[int, int]]
@@ -103,26 +103,9 @@ class Placer:
         return Forwarded(own, entries)
 
     async def wait_for_arrival(self, leader: Partition, forwarded: Forwarded) -> None:
-        """Wait until committed records are in their partitions, so that none can overtake them.
-
-        Raises:
-            Overloaded: this node has stopped leading. The next leader sends the records.
-        """
-        relay = self._broker.relay
-        queues = leader.outbox.queues
-        targets = (entry.target for entry in forwarded.entries)
-        last = {target: queues[target][-1][0] for target in targets if target in queues}
-
-        def have_arrived() -> bool:
-            return all(relay.has_applied(leader, *one) for one in last.items())
-
-        while not have_arrived():
-            if leader.stopping:
-                raise Overloaded(f"topic {leader.id.topic!r} has changed its leader; try again")
-            with trio.move_on_after(_POLL_S):
-                await relay.flush(leader, last)
-                if not have_arrived():  # The relay is failing.
-                    await trio.sleep_forever()
+        """Wait a little for committed records to reach their partitions. They do so in any case."""
+        with trio.move_on_after(_ARRIVAL_S):
+            await self._broker.relay.flush(leader, [entry.target for entry in forwarded.entries])
 
     async def _follow_repeats(
         self, topic: TopicInfo, index: int, effects: Effects, places: list[int]
