@@ -5,7 +5,8 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import LeaseLost
+from chronosdb.client import Conflict, LeaseLost
+from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import drain, source
 from tests.node.splitting.support import KEYS, home
 from tests.support.http_api import Api, ids
@@ -295,3 +296,40 @@ async def test_a_backup_never_has_a_jobs_ack_without_its_effects(clock):
         await vault.create(db, before=("describe", 2, commit))
     async with vault.restored() as db:
         assert await drain(db) == ["effect"]
+
+
+async def test_a_max_pause_that_is_too_short_for_resuming_gives_the_split_up(clock):
+    async with standalone(clock) as (_, db), join(db) as events:
+        await start(db, events)
+        with pytest.raises(Conflict, match="longer max_pause"):
+            await db.split_topic("t", 2, max_pause=0.1)
+
+
+async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
+    async with standalone(clock) as (node, db):
+        blocked = await node.connect()
+        fields = (
+            1,
+            "t",
+            "g",
+            "keyed",
+            "earliest",
+            1,
+            "blocked",
+            True,
+            0,
+            0,
+            "",
+            0,
+            False,
+            True,
+            True,
+        )
+        await blocked.call(Subscribe, *fields)  # It is asked for its leases, and never answers.
+        await publish(db, "job")
+        await blocked.next_event()
+        await split(db)
+        async with join(db) as events:
+            assert await received(events, LONG_S) == []
+            await blocked.close()
+            assert await received(events, 2) == [("job", 1)]

@@ -308,10 +308,14 @@ class Partition:
         """Stop or resume writing, so that another replica can catch up and become the leader."""
         self._committer.pause(paused)
 
-    def begin_standstill(self, ack_timeout_ms: Callable[[str], int]) -> Standstill:
+    def begin_standstill(
+        self, ack_timeout_ms: Callable[[str], int], *, may_lend: bool
+    ) -> Standstill:
         """Hold the deliveries for a split. `ack_timeout_ms` returns that setting of a group."""
         unknown_leases = partial(self.unknown_leases, ack_timeout_ms)
-        return Standstill(self._state, self._committer, self.deliveries, unknown_leases)
+        return Standstill(
+            self._state, self._committer, self.deliveries, unknown_leases, may_lend=may_lend
+        )
 
     def unknown_leases(self, ack_timeout_ms: Callable[[str], int]) -> str:
         """Say which group may hold leases that this leader does not know; "" if none may."""

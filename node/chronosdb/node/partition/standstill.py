@@ -41,7 +41,10 @@ class Standstill:
         committer: Committer,
         deliveries: Dispatcher,
         unknown_leases: Callable[[], str],
+        *,
+        may_lend: bool,
     ) -> None:
+        self._may_lend = may_lend
         self._state = state
         self._committer = committer
         self._deliveries = deliveries
@@ -97,7 +100,8 @@ class Standstill:
 
     def _loans(self, group: Group) -> RunSet | None:
         """Return a group's running events, or None if they must end before the split."""
-        if group.queue.leased and self._committer.feature_level() < FeatureLevel.V6:
+        may_lend = self._may_lend and self._committer.feature_level() >= FeatureLevel.V6
+        if group.queue.leased and not may_lend:
             return None
         return group.grace.resumable()
 

@@ -32,6 +32,8 @@ from chronosdb.wire.errors import ChronosError, NotFound
 _SPACE_FACTOR: Final = 2
 #: How long the division of a log stays in memory after a split, for its first leaders.
 _DIVISION_S: Final = 300.0
+#: Resuming leases can hold deliveries for this long. With a shorter `max_pause`, jobs must end first.
+_RESUME_MS: Final = 1000
 
 
 @dataclass(slots=True)
@@ -163,7 +165,9 @@ class Participant:
             partition = self._broker.leading(job.topic, index)
             if partition is not None and partition not in job.standstills:
                 ack_timeout_ms = partial(self._ack_timeout_ms, job.topic.name)
-                job.standstills[partition] = partition.begin_standstill(ack_timeout_ms)
+                may_lend = job.split.max_pause_ms >= _RESUME_MS
+                standstill = partition.begin_standstill(ack_timeout_ms, may_lend=may_lend)
+                job.standstills[partition] = standstill
 
     def _ack_timeout_ms(self, topic: str, group: str) -> int:
         known = self._metadata.view.groups.get((topic, group))

@@ -50,6 +50,7 @@ _SKEW_MS: Final = 1000
 #: Members that were lost at about the same time share a check of their deadlines.
 _TICK_MS: Final = 50
 _RELEASES_PER_CALL: Final = 16
+_STALL_CHECK_MS: Final = 500
 #: The most keys whose last starts a handover names.
 _LAST_STARTS_MAX: Final = 16_384
 
@@ -400,6 +401,16 @@ class Grace:
             if entry not in self._awaited:
                 self._roster.remove(entry)
 
+    def _stalled(self) -> set[int]:
+        """Return the entries for which a split waits beyond the grace period.
+
+        Their members are connected and have not answered, as under a call that holds the GIL. The
+        connection's own limit on silence ends the wait.
+        """
+        if not (self._group.borrowed or self._group.saved.lent):
+            return set()
+        return {self._members[one].entry for one, has in self._answered.items() if not has}
+
     def _check_deadlines(self) -> None:
         """End the absences and the grace period whose time is up, and schedule the next check."""
         if self._is_closed:
@@ -414,8 +425,12 @@ class Grace:
             self._host.agenda.soon(self._check_deadlines)
             return
         if self._until_ms <= now_ms:
-            while self._awaited:
-                self._remove_if_unused(self._awaited.pop())
+            overdue_entries = self._awaited - self._stalled()
+            self._awaited -= overdue_entries
+            for entry in sorted(overdue_entries):
+                self._remove_if_unused(entry)
+            if self._awaited:
+                self._until_ms = now_ms + _STALL_CHECK_MS
         self.review()
         deadlines_ms = [absence.until_ms for absence in self._absent.values()]
         if self._awaited:
