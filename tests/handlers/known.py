@@ -16,18 +16,7 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-_WAITS = ("no_idle_capacity", "no_overtaking")
-KNOWN = (
-    # Splits
-    Known("Events expire while a split waits", _WAITS, ("during a split", "expired")),
-    Known("A split stops all groups until the longest job has ended", _WAITS, ("during a split",)),
-    Known("A split is given up beside a long job", ("operations_succeed",), ("split",)),
-    Known(
-        "A Kafka producer loses deduplication and key order in a split",
-        ANY,
-        ("Kafka across a split",),
-    ),
-)
+KNOWN: tuple[Known, ...] = ()
 
 
 def known_as(finding):

@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
+from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.splitting.support import KEYS, drain, fill, folders
+from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 from tests.support.soak import soak
@@ -43,8 +45,8 @@ async def test_a_split_is_refused_without_disk_space(clock):
             await db.split_topic("t", 2)
 
 
-async def test_a_long_job_makes_the_split_give_up(site):
-    async with site() as (nodes, db):
+async def test_a_long_job_that_could_not_be_resumed_makes_the_split_give_up(site):
+    async with site(lease_grace_ms=0) as (nodes, db):
         await fill(db, "job")
         before = list(map(folders, nodes))
         async with db.consume("t", group="g", mode="shared") as events:
@@ -105,7 +107,7 @@ async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clo
 
 
 async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
-    async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
+    async with mixed(clock, NAMES, level=5) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
         leader, stale = (name for name in nodes.nodes if name != controller)
@@ -164,3 +166,18 @@ async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn
         if not reached:
             break
     assert n > 40
+
+
+async def test_an_http_batch_that_has_no_time_left_after_a_split_may_be_repeated(clock):
+    async def split_at_the_last_moment():
+        await trio.sleep(9.7)
+        await db.split_topic("t", 2)
+
+    async with broker(clock) as node, node.library() as db, trio.open_nursery() as nursery:
+        await db.create_topic("t", max_pending=1)
+        await db.publish("t", b"", after=3600)
+        nursery.start_soon(split_at_the_last_moment)
+        timer = {"payload": "x", "after": 3600}
+        response = await Api(node).send("POST", "/topics/t/batch", json={"events": [timer]})
+    assert response.status_code == 503
+    assert "partition count" in response.text

@@ -15,6 +15,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
 from chronosdb.node.api.locator import Locator
@@ -94,6 +95,7 @@ from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.timekeeper import TimeOptions
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
+from chronosdb.node.splitting.loans import LoanCollector
 from chronosdb.node.splitting.participant import Participant
 from chronosdb.node.splitting.splits import Splits
 from chronosdb.node.tls.node_tls import NodeTls
@@ -371,8 +373,10 @@ class Node:
         )
         opener.context = partial(partition_context, mode.metadata, backend.consumers.grace_rules)
         clock.on_step.append(broker.review_times)
-        _install_hooks(backend, settings, enforcer, server)
-        return [retention.run, settings.run, enforcer.run, backend.kafka_transactions.run]
+        loans = LoanCollector(broker, backend.consumers)
+        _install_hooks(backend, settings, enforcer, loans, server)
+        parts = retention, settings, enforcer, backend.kafka_transactions, loans
+        return [part.run for part in parts]
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -461,6 +465,7 @@ class Node:
         admin.overview.add_check(webhooks.targets.problems)
         has_kafka = self._config.kafka_listen is not None
         locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
+        placer = Placer(broker, fanout, env.clock.now_ms)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
         stories = Stories(broker, consumers, env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
@@ -474,7 +479,8 @@ class Node:
             controls=controls,
             coordinator=coordinator,
             offsets=offsets,
-            kafka_transactions=KafkaTransactions(env, broker, locator, offsets),
+            kafka_transactions=KafkaTransactions(env, broker, locator, placer, offsets),
+            placer=placer,
             letters=DeadLetters(broker, consumers, metadata),
             stories=stories,
             withdrawer=withdrawer,
@@ -483,7 +489,9 @@ class Node:
             puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
-            splits=Splits(metadata, broker, fanout, is_one_machine=mode.is_standalone),
+            splits=Splits(
+                metadata, broker, fanout, is_one_machine=mode.is_standalone, has_kafka=has_kafka
+            ),
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),
@@ -534,6 +542,7 @@ def _install_hooks(
     backend: Backend,
     settings: LiveSettings,
     enforcer: ControlEnforcer,
+    loans: LoanCollector,
     server: Server,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
@@ -546,6 +555,7 @@ def _install_hooks(
         backend.kafka_transactions.watch(partition)
         settings.add(partition)
         enforcer.led(partition)
+        loans.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:

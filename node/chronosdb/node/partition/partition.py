@@ -53,7 +53,7 @@ from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.guarded import GuardedProposal
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.phases import Phase
-from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
+from chronosdb.node.partition.writing.produce import Forwarded, ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
     Outcome,
     Placement,
@@ -316,18 +316,32 @@ class Partition:
         """Stop or resume writing, so that another replica can catch up and become the leader."""
         self._committer.pause(paused)
 
-    def begin_standstill(self, ack_timeout_ms: Callable[[str], int]) -> Standstill:
+    def begin_standstill(
+        self, ack_timeout_ms: Callable[[str], int], *, may_lend: bool
+    ) -> Standstill:
         """Hold the deliveries for a split. `ack_timeout_ms` returns that setting of a group."""
         unknown_leases = partial(self.unknown_leases, ack_timeout_ms)
-        return Standstill(self._state, self._committer, self.deliveries, unknown_leases)
+        return Standstill(
+            self._state, self._committer, self.deliveries, unknown_leases, may_lend=may_lend
+        )
 
     def unknown_leases(self, ack_timeout_ms: Callable[[str], int]) -> str:
         """Say which group may hold leases that this leader does not know; "" if none may."""
+        if lending := self.lending():
+            return f"group {lending[0]!r} has events that have been running since the last split"
         fired = RunSet([(0, self.end_position)] if self.end_position else [])
         for name in self._state.groups:
             if self.withdrawals.unknown_for_ms(name, fired, ack_timeout_ms(name)):
                 return f"group {name!r} may have running events from before a change of leader"
         return ""
+
+    def lending(self) -> list[str]:
+        """Return the groups that have lent events to this partition's parent."""
+        return [
+            name
+            for name, saved in self.groups.items()
+            if saved.loans and saved.loans.lent and saved.loans.parent != self.id.partition
+        ]
 
     def hurry_acks(self) -> None:
         """Commit the acks that would otherwise wait for the partition's next write."""
@@ -471,13 +485,19 @@ class Partition:
         self._committer.submit(GuardedProposal(batch, counted, wanted, request_id, headers))
 
     def produce(
-        self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome
+        self,
+        effects: Effects,
+        sequenced: Sequenced | None,
+        forwarded: Forwarded | None,
+        outcome: PublishOutcome,
     ) -> None:
         """Store a Kafka producer's batch; see `publish` for the errors.
 
         This waits for at least a quorum, because only a commit makes positions final.
         """
         nbytes = len(effects.batch.blob) + 128  # With its stored results.
+        if forwarded is not None:
+            nbytes += forwarded.nbytes
         if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
@@ -485,7 +505,7 @@ class Partition:
             sequenced = sequenced.within(self.id.partition)
         acks = max(self._acks, Acks.QUORUM)
         counted = partial(self._published, outcome)
-        self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))
+        self._committer.submit(ProduceProposal(effects, sequenced, counted, acks, forwarded))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
         """Count a publish's duplicates or its error, and pass the result on."""

@@ -13,8 +13,20 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from chronosdb.node.peers.kafka_messages import FindUnstable, HoldItems, RelayItems
-from chronosdb.node.peers.split_messages import SplitSurvey, SurveySplit
+from chronosdb.node.peers.kafka_messages import (
+    FindRepeats,
+    FindUnstable,
+    HoldItems,
+    RelayItems,
+    RepeatsFound,
+)
+from chronosdb.node.peers.split_messages import (
+    AskLoans,
+    EraseLoans,
+    PassAck,
+    SplitSurvey,
+    SurveySplit,
+)
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
     StatelessRequest,
@@ -526,16 +538,19 @@ class AskQuota(m.Call[QuotaGranted], frozen=True, array_like=True, tag=372):
 #: The requests that are sent to a partition's leader. They declare their responses.
 _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
+    AskLoans,
     AskQuota,
     CheckRuns,
     EraseKey,
     EraseCopies,
+    EraseLoans,
     LocateErasures,
     FindLetter,
     FindUnstable,
     HoldItems,
     RelayItems,
     ListLastLetters,
+    PassAck,
     PublishOccurrence,
     ForwardPublish,
     ForwardTransact,
@@ -561,6 +576,7 @@ _NodeRequest: TypeAlias = (
     | ReportRemoval  # Needs feature level 2.
     | FindSources  # Needs feature level 3.
     | FindEvents
+    | FindRepeats  # Needs feature level 6.
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
     | ReportHistory  # Needs feature level 2.
@@ -585,6 +601,7 @@ _NodeResponse: TypeAlias = (
     | Removal
     | SourcesFound
     | EventsFound
+    | RepeatsFound
     | NodeReading
     | StatelessResponse
     | OffsetsReply
