@@ -257,7 +257,7 @@ class Node:
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
         server = self._server(
-            identity, "" if mode.fanout.standalone else address, Turns(opener.loop.senders)
+            identity, address if mode.fanout.has_peers else "", Turns(opener.loop.senders)
         )
         load = LoopLoad(opener.loop.senders, opener.loop.lateness)
         backend = self._backend(identity, mode, broker, server, load)
@@ -356,7 +356,7 @@ class Node:
 
     async def _run_history(self, mode: NodeMode, backend: Backend) -> None:
         """Keep the last hour's activity, if an HTTP port of this node or another can show it."""
-        if self._config.http is not None or not mode.fanout.standalone:
+        if self._config.http is not None or mode.fanout.has_peers:
             await backend.histories.run()
 
     def _partition_tasks(

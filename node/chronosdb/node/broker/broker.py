@@ -81,7 +81,7 @@ class Broker:
     ) -> None:
         self._metadata = metadata
         self._partition_manager = partition_manager
-        self._standalone = fanout.standalone
+        self._standalone = not fanout.has_peers
         self._defaults = opener.defaults
         #: Counters since this node started.
         self.node_counters = opener.node_counters

@@ -175,7 +175,7 @@ class Eraser:
         return found
 
     async def _find_sources(self, _peer: str, request: f.FindSources) -> f.SourcesFound:
-        for info in () if self._fanout.standalone else self._broker.topics():
+        for info in self._broker.topics() if self._fanout.has_peers else ():
             for index, leader in enumerate(info.leaders):
                 if leader == self._fanout.me:
                     self._broker.partition(info.name, index)  # Raises while it is being opened.

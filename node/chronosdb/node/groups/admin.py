@@ -102,7 +102,7 @@ class GroupAdmin:
         info = in_force(await self._lookup(topic, name), self._broker.all_groups)
         replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
         parts = {node: reply.group for node, reply in replies.items()}
-        if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
+        if not self._fanout.has_peers:  # Keep the member ids, which merging would renumber.
             part = parts[self._fanout.me]
             controls = controls_of(info)
             return replace(part, mode=info.mode, created_ms=info.created_ms, controls=controls)
@@ -173,7 +173,7 @@ class GroupAdmin:
                 " them or first clear its setting `protected`"
             )
         check = partial(self._check_no_consumers, topic, despite_kafka=despite_kafka)
-        if self._fanout.standalone:
+        if not self._fanout.has_peers:
             await self._broker.run_shielded(
                 partial(self._delete_topic_blocking_joins, topic, check)
             )
@@ -236,7 +236,7 @@ class GroupAdmin:
                 lambda reply: reply.partitions,
                 lock=lock,
             )
-            if not self._fanout.standalone:
+            if self._fanout.has_peers:
                 await self._lock_nodes(lock)  # Renew: the metadata commit may be slow too.
             await self._broker.delete_group(topic, name)
         logger.info("group %s of topic %s was deleted", name, topic)
@@ -269,7 +269,7 @@ class GroupAdmin:
         self._locks_taken += 1
         lock_id = f"{self._fanout.me}/{self._clock.now_ms()}/{self._locks_taken}"
         lock = f.LockGroup(topic, name, lock_id, _LOCK_TTL_MS, force)
-        if self._fanout.standalone:
+        if not self._fanout.has_peers:
             async with self._consumers.changing.exclusive((topic, name)):
                 self._broker.group(topic, name)  # The previous holder may have deleted the group.
                 _check_no_members(lock, len(self._local.member_names(topic, name)), hint)
@@ -302,7 +302,7 @@ class GroupAdmin:
 
         Raises Overloaded if the group lock identified by `lock_id` has expired.
         """
-        if self._fanout.standalone:  # `_locked` already holds the mutex.
+        if not self._fanout.has_peers:  # `_locked` already holds the mutex.
             yield
             return
         async with self._consumers.changing.exclusive(key):

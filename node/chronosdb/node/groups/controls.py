@@ -159,7 +159,7 @@ class ControlAdmin:
 
     async def _catch_up(self, action: str) -> None:
         """Read the latest metadata, and check that the cluster's feature level suffices."""
-        view = self._metadata.view if self._fanout.standalone else await self._metadata.read()
+        view = await self._metadata.read() if self._fanout.has_peers else self._metadata.view
         require_level(view, FeatureLevel.V2, action)
 
     async def _change(self, command: PauseGroup | UpdateGroup, what: str) -> GroupControls:
@@ -184,14 +184,14 @@ class ControlAdmin:
         )
         if len({index for reply in replies for index in reply.partitions}) < count:
             raise Overloaded(f"group {request.group!r} is not in every partition yet; try again")
-        if not self._fanout.standalone:  # Another node may have added the group to the metadata.
+        if self._fanout.has_peers:  # Another node may have added the group to the metadata.
             await self._metadata.read()
             await self._metadata.propagate()
 
     async def _serve_begin(self, _peer: str, message: f.BeginGroup) -> f.GroupBegun:
         topic = message.topic
         group = message.group
-        if not self._fanout.standalone:
+        if self._fanout.has_peers:
             # The cursor of a group that was just deleted would block retention unseen.
             await self._metadata.read()
         return f.GroupBegun(await self._consumers.create(topic, group, message.mode, message.start))

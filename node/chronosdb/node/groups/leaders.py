@@ -37,7 +37,7 @@ async def request_leaders(
         ChronosError: a non-retryable error, or the last error before the timeout.
     """
     left = set(partitions)
-    if fanout.standalone:  # There is no failover to wait for.
+    if not fanout.has_peers:  # There is no failover to wait for.
         return [await fanout.request(fanout.me, request(sorted(left)), response)]
     replies: list[R] = []
     error: ChronosError = Overloaded(

@@ -132,7 +132,7 @@ class Overview:
     async def _collect(self, topic: str | None) -> _Reports:
         """Collect status reports, omitting nodes that do not respond."""
         responses: Mapping[str, f.NodeReading | ChronosError]
-        if self._fanout.standalone:  # It may not be registered in the metadata yet.
+        if not self._fanout.has_peers:  # It may not be registered in the metadata yet.
             responses = {self._node_id: await self._read(topic)}
         else:
             nodes = self._metadata.view.nodes.values()

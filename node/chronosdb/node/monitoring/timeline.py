@@ -75,7 +75,7 @@ class Timelines:
 
     async def read(self, is_visible: Callable[[str], bool]) -> m.Timeline:
         """Return the timeline of the visible topics. Raises Conflict during a rolling upgrade."""
-        if not self._fanout.standalone:
+        if self._fanout.has_peers:
             require_level(self._metadata.view, FeatureLevel.V1, "the timeline")
         async with self._collecting:
             if trio.current_time() - self._collected_s >= _FRESH_S:

@@ -44,8 +44,8 @@ class Fanout:
 
     def __init__(self, me: str, view: Callable[[], ClusterView], calls: RpcEndpoint | None) -> None:
         self.me = me
-        #: True if the node has no peers: all requests are local, and none times out.
-        self.standalone = calls is None
+        #: False for a standalone node without workers: all requests are local, and none times out.
+        self.has_peers = calls is not None
         self._view = view
         self._calls = calls
         self._handlers: dict[type, Handler] = {}
@@ -54,7 +54,7 @@ class Fanout:
 
     def nodes(self) -> list[str]:
         """Return the sorted names of the nodes that are neither fenced nor removed."""
-        if self.standalone:
+        if not self.has_peers:
             return [self.me]
         states = {NodeState.ALIVE, NodeState.DRAINING, NodeState.LOST}
         return sorted({name for name, node in self._view().nodes.items() if node.state in states})

@@ -472,7 +472,7 @@ class Schedules:
             ChronosError: the change failed.
         """
         leader = self._metadata.leader
-        if self._fanout.standalone or leader == self._fanout.me:
+        if not self._fanout.has_peers or leader == self._fanout.me:
             return cast("A", await self._serve(request, caller))
         if leader is None:
             raise Overloaded("the cluster has no metadata leader now; try again")

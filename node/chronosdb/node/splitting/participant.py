@@ -113,7 +113,7 @@ class Participant:
         job.topic = topic
         job.split = split
         for index in range(topic.partitions):
-            is_held = self._fanout.standalone or self._fanout.me in topic.replicas[index]
+            is_held = not self._fanout.has_peers or self._fanout.me in topic.replicas[index]
             if not is_held and index in job.copiers:
                 job.copiers.pop(index).finish(keep=False)
             elif is_held and index not in job.copiers:
@@ -293,7 +293,7 @@ class Participant:
             return "transactions have effects on it that are not relayed yet"
         if any(self._held_cancels(name)):
             return "an open Kafka transaction cancels some of its events"
-        for topic in () if self._fanout.standalone else self._metadata.view.topics.values():
+        for topic in self._metadata.view.topics.values() if self._fanout.has_peers else ():
             for index, leader in enumerate(topic.leaders):
                 if leader == self._fanout.me and self._broker.leading(topic, index) is None:
                     return f"partition {index} of topic {topic.name!r} is not served"

@@ -166,7 +166,7 @@ class Splits:
         return await self.describe(name)
 
     async def _fresh(self, name: str) -> TopicInfo:
-        if not self._fanout.standalone:
+        if self._fanout.has_peers:
             await self._metadata.read()
         return self._broker.topic(name)
 
@@ -181,7 +181,7 @@ class Splits:
             if self._is_one_machine
             else self._metadata.view.machine_of()
         )
-        return Survey(topic, answers, machine_of, standalone=self._fanout.standalone)
+        return Survey(topic, answers, machine_of, standalone=not self._fanout.has_peers)
 
     def _obstacle(self, survey: Survey, split: Split) -> str:
         if split.phase is SplitPhase.COPYING:

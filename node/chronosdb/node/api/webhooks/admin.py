@@ -243,7 +243,7 @@ class WebhookAdmin:
                 return
 
     async def _catch_up(self) -> None:
-        view = self._metadata.view if self._fanout.standalone else await self._metadata.read()
+        view = await self._metadata.read() if self._fanout.has_peers else self._metadata.view
         require_level(view, FeatureLevel.V2, "a webhook")
 
     async def _latest(self, key: Key) -> WebhookRecord:

@@ -89,7 +89,7 @@ class Targets:
 
     def node_of(self, topic: str) -> str:
         """Return the node that sends a topic's webhooks, or "" if it has no leader."""
-        if self._fanout.standalone:
+        if not self._fanout.has_peers:
             return self._fanout.me
         info = self._metadata.view.topics.get(topic)
         return "" if info is None else next(filter(None, info.leaders), "")
@@ -126,7 +126,7 @@ class Targets:
                 applied = targets, may_lead
                 apply({key: one for key, one in targets.items() if may_lead and not one.obstacle})
             with trio.CancelScope() as scope:
-                if targets and not self._fanout.standalone:
+                if targets and self._fanout.has_peers:
                     scope.relative_deadline = _POLL_S
                 await changed.wait()
 

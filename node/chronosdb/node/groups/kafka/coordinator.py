@@ -163,7 +163,7 @@ class Coordinator:
         )
 
     def _nodes(self) -> list[str]:
-        if self._fanout.standalone:
+        if not self._fanout.has_peers:
             return [self._fanout.me]
         serving = (NodeState.ALIVE, NodeState.DRAINING)
         return [name for name, node in self._metadata.view.nodes.items() if node.state in serving]

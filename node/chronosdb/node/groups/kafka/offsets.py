@@ -97,7 +97,7 @@ class OffsetStore:
     async def accepts(self, leader: Partition, group: str) -> bool:
         """Tell whether a group still exists to take an offset. Raises ChronosError while it is locked."""
         topic = leader.id.topic
-        if not self._fanout.standalone and group not in leader.groups:
+        if self._fanout.has_peers and group not in leader.groups:
             await self._metadata.read()
         exists = await self._exists(topic, group)
         self._consumers.check_unlocked((topic, group))
@@ -147,7 +147,7 @@ class OffsetStore:
         topic = message.topic
         group = message.group
         led = await self._led(topic, message.offsets)
-        if not self._fanout.standalone and any(group not in p.groups for p in led):
+        if self._fanout.has_peers and any(group not in p.groups for p in led):
             # The cursor of a group that was just deleted would block retention unseen.
             await self._metadata.read()
         info = self._metadata.view.groups.get((topic, group))

@@ -106,7 +106,7 @@ class Puller:
 
     def _missed(self, topic: str, failures: _Failures) -> list[int]:
         """Return the partitions that have no leader, or one that has failed."""
-        if not self._fanout.standalone:
+        if self._fanout.has_peers:
             with suppress(NotFound):  # Leased events must reach the client.
                 leaders = enumerate(self._broker.topic(topic).leaders)
                 return [index for index, node in leaders if not node or node in failures]
@@ -154,7 +154,7 @@ class Puller:
         return frames
 
     async def _prepare(self, topic: str) -> None:
-        if not self._fanout.standalone:
+        if self._fanout.has_peers:
             require_level(self._metadata.view, FeatureLevel.V1, "pulling events")
         await self._broker.lookup(partial(self._broker.topic, topic))
         await self._broker.ensure_open(topic)
@@ -162,7 +162,7 @@ class Puller:
     def _leaders(self, topic: str) -> list[str]:
         """Return a topic's leaders in random order, so that no backlog starves the others."""
         leaders = self._broker.topic(topic).leaders
-        nodes = {self._fanout.me} if self._fanout.standalone else set(leaders) - {""}
+        nodes = set(leaders) - {""} if self._fanout.has_peers else {self._fanout.me}
         if not nodes:
             raise Overloaded(f"topic {topic!r} has no leader now; try again")
         return sorted(sorted(nodes), key=lambda _: self._random.random())
