@@ -96,6 +96,15 @@ def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
 
 
+@pytest.mark.parametrize(("start_s", "is_broken"), [(1, False), (2.5, True), (9, True)])
+def test_only_a_start_before_a_reset_lets_a_cancel_succeed(start_s, is_broken):
+    fields = {
+        "spans": [Span("reset", (0,), 2, 2.1)],
+        "changes": [Change("cancel", A, 3, 3.1, "cancelled")],
+    }
+    assert ("cancels_hold" in broken(*case([(A, start_s)], **fields))) == is_broken
+
+
 def test_retrying_dead_letters_excuses_no_repeat_without_a_reset():
     job = Job("a.0", "a", 0.2, "reject")
     spans = [Span("retry_letters", (), 1, 2)]

@@ -108,9 +108,11 @@ def cancels_hold(view):
             is_late = change.returned_s + view.around.transit_s < first_s
             # A reset undoes a withdrawal that was not from all groups.
             is_late &= change.kind == "erase" or not overlap(view.resets, change.called_s, first_s)
-            # An erased event counts as cancelled, whoever had started it.
-            was_erased = ledger.possible_changes(job, change.returned_s, "erase")
-            if (change.outcome == "cancelled" and not was_erased) or (
+            # An erased event counts as cancelled whoever had started it, and a reset forgets starts.
+            is_forgotten = bool(ledger.possible_changes(job, change.returned_s, "erase"))
+            is_forgotten |= overlap(view.rewinds, first_s, change.returned_s)
+            is_forgotten &= first_s < change.returned_s + view.around.transit_s
+            if (change.outcome == "cancelled" and not is_forgotten) or (
                 is_late and not overlap(doubts, change.called_s, change.returned_s)
             ):
                 yield f"the {said}, and it started at {first_s:.3f}", *view.about(calls[0])
