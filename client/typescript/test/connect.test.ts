@@ -90,5 +90,5 @@ it("publishes at once after a freeze in which its connection was forgotten", asy
   const now = Date.now.bind(Date);
   t.mock.method(Date, "now", () => now() + 15_000);
   await db.publish("thawed", { id: "a", json: 1 });
-  assert.equal(cable.requests("events"), 1);
+  assert.equal(cable.requests("batch"), 1);
 });
