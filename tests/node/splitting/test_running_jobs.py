@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, LeaseLost
+from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import drain, source
 from tests.node.splitting.support import KEYS, home
@@ -70,6 +71,27 @@ async def test_a_job_keeps_its_lease_and_its_key_and_others_go_on(site):
             assert await received(events, 0.5) == [(f"{job.message_id} next", 1)]
         await trio.sleep(0.5)
         assert (await db.group("t", "g")).lag == 0
+
+
+async def test_a_restart_opens_a_partition_once_although_another_asks_it_about_a_job(
+    clock, monkeypatch
+):
+    opened = []
+    finish_split = StandalonePartitions._finish_split
+
+    async def open_the_parent_slowly(manager, plan, replica):
+        opened.append(plan.identity.partition)
+        await trio.sleep(0 if plan.identity.partition else 10)
+        await finish_split(manager, plan, replica)
+
+    async with standalone(clock) as (node, db), join(db) as events:
+        await start(db, events)
+        await split(db)
+        await node.crash()
+        monkeypatch.setattr(StandalonePartitions, "_finish_split", open_the_parent_slowly)
+        await node.start()
+        await trio.sleep(30)
+        assert sorted(opened) == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("mode", ["ordered", "fair"])

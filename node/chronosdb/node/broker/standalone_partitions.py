@@ -24,6 +24,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import DiskFull, Log, LogCorrupt
 from chronosdb.wire.errors import ChronosError, Overloaded
@@ -58,6 +59,7 @@ class StandalonePartitions(PartitionManager):
         self._guard = guard
         self._partitions: dict[tuple[int, int], Partition] = {}
         self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
+        self._being_opened = KeyedLock[tuple[int, int]]()
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
 
@@ -76,7 +78,7 @@ class StandalonePartitions(PartitionManager):
             self._nursery = nursery
             async with trio.open_nursery() as opening:
                 for topic, index in used:
-                    opening.start_soon(nursery.start, self._serve, topic, index)
+                    opening.start_soon(self._open, topic, index)
             logger.info(
                 "%d partitions of %d topics are open; %d events are pending",
                 len(self._partitions),
@@ -138,7 +140,7 @@ class StandalonePartitions(PartitionManager):
             if self._nursery is None or self._stopping.is_set():
                 raise Overloaded("the node is starting or stopping; try again soon")
             await self._env.threads.run(self._opener.check_capacity)
-            await self._nursery.start(self._serve, info, index)
+            await self._open(info, index)
 
     @override
     async def created(self, info: TopicInfo) -> None:
@@ -153,7 +155,6 @@ class StandalonePartitions(PartitionManager):
     @override
     async def split(self, info: TopicInfo) -> None:
         """Close the sealed partitions, and open all of the topic's, as a change of leader would."""
-        assert self._nursery is not None
         error = Overloaded(f"topic {info.name!r} has just been split; try again")
         keys = [(info.id, index) for index in range(info.partitions)]
         sealed = [
@@ -169,7 +170,7 @@ class StandalonePartitions(PartitionManager):
             await partition.closed.wait()
         async with trio.open_nursery() as opening:
             for index in () if self._stopping.is_set() else self.unopened(info):
-                opening.start_soon(self._nursery.start, self._serve, info, index)
+                opening.start_soon(self._open, info, index)
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
@@ -181,6 +182,16 @@ class StandalonePartitions(PartitionManager):
                 await partition.closed.wait()
                 await self._opener.remove(partition.id)
                 self._guard.forget(partition.id)
+
+    async def _open(self, info: TopicInfo, index: int) -> None:
+        """Open a partition unless it is open. Two writers would corrupt its log.
+
+        A partition that has opened at the node's start may ask for one that is still opening.
+        """
+        assert self._nursery is not None
+        async with self._being_opened.exclusive((info.id, index)):
+            if (info.id, index) not in self._partitions:
+                await self._nursery.start(self._serve, info, index)
 
     async def _serve(self, info: TopicInfo, index: int, task_status: trio.TaskStatus[None]) -> None:
         """Open a partition, signal that it is ready, and run it until it is stopped."""
