@@ -197,6 +197,18 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
     assert {one.state for one in revoked} == {"REVOKED"}
 
 
+def test_a_program_can_revoke_tasks_as_it_exits(site, db, server, name):
+    ids = [site.send("record", str(n), countdown=86400).id for n in range(3)]
+    program = """if True:
+        import atexit, sys, celery
+        app = celery.Celery(broker=sys.argv[1])
+        app.control.revoke("connects")
+        atexit.register(app.control.revoke, sys.argv[2:])
+    """
+    subprocess.run([sys.executable, "-c", program, f"chronos://{server}/{name}", *ids], check=True)
+    assert not db.count_pending(f"{name}.celery")
+
+
 def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, name, monkeypatch):
     site.app.control.ping(timeout=0.01)
     with site.app.connection() as connection:

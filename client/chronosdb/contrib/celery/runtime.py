@@ -47,7 +47,8 @@ def start_daemon(function: Callable[[], None], name: str) -> None:
 
 def run_each(function: Callable[[T], R], items: Sequence[T]) -> list[R]:
     """Call a function that waits for requests with each item, many at a time."""
-    if len(items) <= 1:
+    # Once the main thread has ended, as in an `atexit` function, a pool accepts no work.
+    if len(items) <= 1 or not threading.main_thread().is_alive():
         return list(map(function, items))
     with ThreadPoolExecutor(_THREADS, "chronosdb-celery") as threads:
         return list(threads.map(function, items))

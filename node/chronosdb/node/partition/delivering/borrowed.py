@@ -83,7 +83,7 @@ class Borrowed:
         return ended
 
     def settle(self, runs: Iterable[Run], how: LoanEnding, outcome: Outcome) -> Outcome:
-        """Log that the borrowed events among `runs` are acked or erased, whoever holds them.
+        """Log that the borrowed events in `runs` are acked or erased, and end any leases on them.
 
         Return a callback for the caller's own write. `outcome` is called after both have ended.
         """
