@@ -112,6 +112,7 @@ outages: $(READY) ## let every kind of consumer meet every kind of outage (about
 
 upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
+	$(BIN)/python -m tests.process.machine_upgrade
 
 compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
 	$(BIN)/python -m tests.compat

@@ -11,6 +11,7 @@ import trio
 from bench.host import free_ports
 from chronosdb.client import Event, connect
 from tests.process.harness import NodeProcess, chronos, now_ms
+from tests.support.pki import Pki
 
 #: The most workers that a machine of the tests can have.
 _SLOTS = 4
@@ -72,8 +73,10 @@ class MachineCluster:
 
     def __init__(self, directory: Path, **settings: object) -> None:
         self.machines: dict[str, Machine] = {}
-        #: The `tls` and `token` arguments of `connect`.
-        self.credentials: dict[str, str] = {}
+        #: If set, clients use TLS and authentication.
+        self.pki: Pki | None = None
+        #: The command prefix of new machines; see `NodeProcess`.
+        self.wrapper: tuple[str, ...] = ()
         self._directory = directory
         self._settings = settings
 
@@ -84,9 +87,15 @@ class MachineCluster:
     def servers(self) -> str:
         return ",".join(machine.address for machine in self.machines.values())
 
+    @property
+    def credentials(self) -> dict[str, str]:
+        """The `tls` and `token` arguments of `connect`."""
+        return {"tls": self.pki.ca, "token": self.pki.token} if self.pki else {}
+
     def plan(self, name: str, **settings: object) -> Machine:
         """Add a machine that has no cluster settings yet."""
         self.machines[name] = Machine(self._directory, name, **(self._settings | settings))
+        self.machines[name].wrapper = self.wrapper
         return self.machines[name]
 
     async def found(self, *names: str, racks: bool = False, **settings: object) -> None:

@@ -38,7 +38,9 @@ from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
 
 #: The commits of the released versions, newest first.
-RELEASED: Final = ("331f9415", "125d5f5a", "7a1395b0", "6ebb941a", "8d2c59e")
+RELEASED: Final = ("b0dd81d9", "331f9415", "125d5f5a", "7a1395b0", "6ebb941a", "8d2c59e")
+#: The last release whose clusters had no workers.
+BEFORE_MACHINES: Final = "331f9415"
 _SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
 _FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0

@@ -8,7 +8,7 @@ import pytest
 
 from tests.process.harness import NodeDied, http_get
 from tests.process.machine_cluster import assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import RELEASED, extract
+from tests.process.rolling_upgrade import BEFORE_MACHINES, extract
 
 pytestmark = pytest.mark.soak
 
@@ -75,7 +75,7 @@ async def test_a_worker_that_0_6_0_admitted_and_could_not_start_is_retired(clust
 
 async def test_status_shows_the_workers_that_wait_and_the_port_in_their_way(cluster, tmp_path):
     machine = cluster.plan("a", node_id="a", finalize_upgrade_after="0s")
-    machine.wrapper = extract(RELEASED[0], tmp_path / "released")
+    machine.wrapper = extract(BEFORE_MACHINES, tmp_path / "released")
     await machine.restart(initial_cluster=f"a={machine.peer_address}")
     machine.wrapper = ()
     with occupy(machine) as other:

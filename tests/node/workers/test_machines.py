@@ -14,7 +14,7 @@ from chronosdb.common.tls import client_context
 from tests.process import conversions
 from tests.process.harness import chronos, http_get
 from tests.process.machine_cluster import EVENTS, assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import RELEASED, extract
+from tests.process.rolling_upgrade import BEFORE_MACHINES, extract
 from tests.support.pki import Pki
 
 
@@ -72,7 +72,7 @@ async def test_standalone_workers_become_the_first_machine_of_a_cluster(cluster)
 
 @pytest.mark.soak
 async def test_a_released_node_takes_every_form_although_killed_in_each_step(tmp_path):
-    released = extract(RELEASED[0], tmp_path / "released")
+    released = extract(BEFORE_MACHINES, tmp_path / "released")
     await conversions.convert(tmp_path, released, "standalone", 1, Random(0))
 
 
@@ -91,7 +91,7 @@ async def test_a_worker_that_lost_its_directory_is_replaced_once_it_is_removed(c
 @pytest.mark.soak
 async def test_further_workers_wait_until_a_rolling_upgrade_is_finalized(cluster, tmp_path):
     machine = cluster.plan("a", node_id="a", finalize_upgrade_after="0s")
-    released = machine.wrapper = extract(RELEASED[0], tmp_path / "released")
+    released = machine.wrapper = extract(BEFORE_MACHINES, tmp_path / "released")
     await machine.restart(initial_cluster=f"a={machine.peer_address}")
     machine.wrapper = ()
     await machine.restart(workers=2)
@@ -137,7 +137,7 @@ async def test_machines_serve_every_protocol_with_tls_and_authentication(cluster
     pki = Pki(tmp_path / "pki")
     secret = tmp_path / "secret"
     secret.write_text("known to all machines of this test")
-    cluster.credentials = {"tls": pki.ca, "token": pki.token}
+    cluster.pki = pki
     secured = {**pki.settings, "admin_token_file": pki.token_file, "cluster_secret_file": secret}
     kafka = {name: f"127.0.0.1:{free_ports(2)[0]}" for name in "ab"}
     await cluster.found("a", workers=2, kafka_listen=kafka["a"], **secured)
