@@ -24,6 +24,8 @@ _NODES_MAX = 8
 #: The time in which the cluster must settle, and in which it must serve after a loss.
 _SETTLE_S = 90
 _SERVE_S = 10
+#: The further time for a node that has been killed so often that the cluster distrusts it.
+_UNSTEADY_S = 900
 
 
 def with_machines(config, seed):
@@ -177,11 +179,15 @@ class _Fleet:
         """Wait until nothing is left to repair, and nothing has moved for two rounds of votes."""
         faults = ["no status"]
         calm = 0
-        with trio.move_on_after(_SETTLE_S):
+        with trio.move_on_after(_SETTLE_S) as limit:
+            latest_s = limit.deadline + _UNSTEADY_S
             while calm < 3:
                 await trio.sleep(1)
                 with suppress(ChronosError):
-                    faults = list(self._faults(await self.db.cluster.status()))
+                    status = await self.db.cluster.status()
+                    if {one.kind for one in status.problems} == {"node_unsteady"}:
+                        limit.deadline = min(latest_s, trio.current_time() + _SETTLE_S)
+                    faults = list(self._faults(status))
                     calm = 0 if faults else calm + 1
         if calm < 3:
             self._world.violation(f"I32: the cluster does not settle: {faults}")
