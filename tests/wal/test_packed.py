@@ -6,6 +6,7 @@ import pytest
 
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import CorruptRecord, Draft, Log, LogCorrupt, LogOptions, layout
+from chronosdb.wal.packed import BLOCK_BYTES, PackedReader, PackedWriter
 from chronosdb.wal.verify import verify
 from tests.crash.watch import Tally, Watch
 
@@ -46,6 +47,21 @@ def plain():
 def log(plain):
     rewrite(plain, THINNED, tag=4)
     return plain
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_any_range_reads_as_it_was_written(seed):
+    random = Random(seed)
+    kinds = (bytes, random.randbytes, lambda size: b"text" * (size // 4))
+    sizes = random.choices((1, 63, 64, 65, 3000, BLOCK_BYTES), k=30)
+    plain = b"".join(random.choice(kinds)(size) for size in sizes)
+    file = MemoryDisk().open("/packed", create=True)
+    writer = PackedWriter(file, 0, len(plain))
+    writer.add(plain)
+    reader = PackedReader(file.pread, writer.finish(), strict=True)
+    for start in (0, BLOCK_BYTES, len(plain), *random.sample(range(len(plain)), 10)):
+        for size in (0, 1, BLOCK_BYTES, len(plain)):
+            assert reader.pread(size, start) == plain[start : start + size]
 
 
 def test_zeros_take_no_space_and_records_keep_their_places(log):

@@ -9,9 +9,12 @@ A packed file is never changed. Whatever has to write to a segment calls `unpack
 from __future__ import annotations
 
 import errno
+import re
 import struct
 import zlib
 from contextlib import closing, suppress
+from io import BytesIO
+from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple, cast, final
 
 from chronosdb.wal import layout
@@ -19,7 +22,7 @@ from chronosdb.wal.crc import crc32c
 from chronosdb.wal.disk import full_disk_is_clean
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from chronosdb.wal.disk import Disk, File
 
@@ -33,13 +36,16 @@ _FIELDS: Final = struct.Struct("<4sIIQQ")
 _CRC: Final = struct.Struct("<I")
 _TABLE_AT: Final = _FIELDS.size + _CRC.size
 _POSITION: Final = struct.Struct("<Q")
-_BOUNDS: Final = struct.Struct("<QQ")
-#: Reading one event takes a whole block, which is some tens of microseconds.
+# Whether a block's bytes are deflated, and how many runs of zeros are left out of them.
+_BLOCK: Final = struct.Struct("<BH")
+#: Reading one event takes a whole block.
 BLOCK_BYTES: Final = 32 * 1024
 #: DEFLATE without a checksum, because every record has one.
 _RAW: Final = -zlib.MAX_WBITS
-_ZEROS: Final = bytes(BLOCK_BYTES)
-_PACKED_ZEROS: Final = zlib.compress(_ZEROS, 9, _RAW)
+#: The share of a block's bytes that must not be exceeded once they are deflated.
+_WORTHWHILE: Final = 0.8
+#: Inflating zeros takes ten times as long as creating them, so long runs are stored as lengths.
+_ZERO_RUN: Final = re.compile(b"(" + bytes(64) + b"+)")
 _UNPACK_BYTES: Final = 64 * BLOCK_BYTES
 
 
@@ -87,39 +93,72 @@ class PackedReader:
     def pread(self, n: int, pos: int) -> bytes:
         """Read `n` bytes at `pos`; return fewer only at the end of the plain file."""
         stop = min(pos + n, self._size)
-        pieces = []
-        while pos < stop:
-            number, at = divmod(pos, BLOCK_BYTES)
-            pieces.append(self._block(number)[at : at + stop - pos])
-            pos += BLOCK_BYTES - at
-        return b"".join(pieces)
-
-    def _block(self, number: int) -> bytes:
+        if pos >= stop:
+            return b""
+        first, skipped = divmod(pos, BLOCK_BYTES)
+        after = -(-stop // BLOCK_BYTES)
         block, last = self._last
-        if number == last:
-            return block
-        size = min(BLOCK_BYTES, self._size - number * BLOCK_BYTES)
-        block = self._inflate(number)
-        if len(block) == size:
-            self._last = block, number
-            return block
-        if self._strict:
-            raise OSError(errno.EIO, f"block {number} of a packed segment is damaged")
-        return bytes(size)
+        blocks = [block] if first == last else []
+        blocks += self._blocks(first + len(blocks), after)
+        blocks[-1] = blocks[-1][: stop - (after - 1) * BLOCK_BYTES]
+        blocks[0] = blocks[0][skipped:]
+        return b"".join(blocks)
 
-    def _inflate(self, number: int) -> bytes:
-        """Return a block's plain bytes, or others if it is damaged."""
-        bounds = _read_twice(self._pread, _BOUNDS.size, _TABLE_AT + _POSITION.size * number)
-        with suppress(struct.error, zlib.error, OverflowError):
-            start, stop = _BOUNDS.unpack(bounds)
-            if 0 < stop - start < 2 * BLOCK_BYTES and stop < 2 * self._size + BLOCK_BYTES:
-                packed = _read_twice(self._pread, stop - start, start)
-                return (
-                    _ZEROS
-                    if packed == _PACKED_ZEROS
-                    else zlib.decompress(packed, _RAW, BLOCK_BYTES)
-                )
+    def _blocks(self, first: int, after: int) -> Iterator[bytes]:
+        for number, packed in enumerate(self._stored(first, after), first):
+            size = min(BLOCK_BYTES, self._size - number * BLOCK_BYTES)
+            if len(block := _unpacked(packed)) == size:
+                self._last = block, number
+                yield block
+            elif self._strict:
+                raise OSError(errno.EIO, f"block {number} of a packed segment is damaged")
+            else:
+                yield bytes(size)
+
+    def _stored(self, first: int, after: int) -> list[bytes]:
+        """Read consecutive blocks as they are stored. One that cannot be read is empty."""
+        if not (count := after - first):
+            return []
+        table_bytes = _POSITION.size * (count + 1)
+        table = _read_twice(self._pread, table_bytes, _TABLE_AT + _POSITION.size * first)
+        if len(table) == table_bytes:
+            bounds = [position for (position,) in _POSITION.iter_unpack(table)]
+            sizes = [stop - start for start, stop in pairwise(bounds)]
+            is_inside = bounds[-1] < 2 * self._size + BLOCK_BYTES
+            if is_inside and min(sizes) > 0 and max(sizes) < 2 * BLOCK_BYTES:
+                data = _read_twice(self._pread, sum(sizes), bounds[0])
+                if len(data) == sum(sizes):
+                    return list(map(BytesIO(data).read, sizes))
+        if count == 1:
+            return [b""]
+        return [self._stored(number, number + 1)[0] for number in range(first, after)]
+
+
+def _packed(block: bytes) -> bytes:
+    """Leave out a block's runs of zeros, and compress the rest if that pays for inflating it."""
+    parts = _ZERO_RUN.split(block)
+    lengths = struct.pack(f"<{len(parts) - 1}H", *map(len, parts[:-1]))
+    rest = b"".join(parts[::2])
+    deflated = zlib.compress(rest, 1, _RAW)
+    is_deflated = len(deflated) < _WORTHWHILE * len(rest)
+    return _BLOCK.pack(is_deflated, len(parts) // 2) + lengths + (deflated if is_deflated else rest)
+
+
+def _unpacked(packed: bytes) -> bytes:
+    """Return a block's plain bytes, or others if it is damaged."""
+    try:
+        is_deflated, runs = _BLOCK.unpack_from(packed)
+        lengths = struct.unpack_from(f"<{2 * runs}H", packed, _BLOCK.size)
+        data = packed[_BLOCK.size + 4 * runs :]
+        rest = BytesIO(zlib.decompress(data, _RAW, BLOCK_BYTES) if is_deflated else data)
+    except (struct.error, zlib.error):
         return b""
+    if sum(lengths) > BLOCK_BYTES:
+        return b""
+    parts = [b""] * len(lengths)
+    parts[::2] = map(rest.read, lengths[::2])
+    parts[1::2] = map(bytes, lengths[1::2])
+    return b"".join([*parts, rest.read()])
 
 
 @final
@@ -152,8 +191,7 @@ class PackedWriter:
         position = self.file_bytes
         blocks = []
         for at in range(0, stop, BLOCK_BYTES):
-            block = data[at : at + BLOCK_BYTES]
-            blocks.append(_PACKED_ZEROS if block == _ZEROS else zlib.compress(block, 1, _RAW))
+            blocks.append(_packed(data[at : at + BLOCK_BYTES]))
             self._table.append(self.file_bytes + len(blocks[-1]))
         if blocks:
             self._file.pwrite([b"".join(blocks)], position)
