@@ -43,6 +43,9 @@ _SURVEY_MS: Final = 1000
 #: Writes wait for one attempt to seal for at most this long, and a split makes this many.
 _SEAL_S: Final = 2.0
 _SEAL_ATTEMPTS: Final = 5
+_SPACE_WARNING: Final = (
+    "the topic has no retention limit, so the copies keep their space until the upgrade is finalized"
+)
 _KAFKA_WARNING: Final = (
     "a Kafka producer keeps a key's order across the split only if it partitions by CRC-32, as"
     " librdkafka does, and not for records that it has queued or in an open transaction when it"
@@ -131,10 +134,8 @@ class Splits:
         if problem := kafka_problem(groups) or survey.space_problem(partitions):
             raise Conflict(f"cannot split topic {topic.name!r}: {problem}")
         _, total = survey.progress(partitions)
-        limits = self._broker.retention(topic.name)
-        detail = (
-            "" if limits else "the topic has no retention limit, so the copies keep their space"
-        )
+        is_cleaned = self._metadata.view.feature_level >= FeatureLevel.V6
+        detail = "" if is_cleaned or self._broker.retention(topic.name) else _SPACE_WARNING
         return SplitStatus(topic.name, "planned", topic.partitions, partitions, 0, total, detail)
 
     async def describe(self, name: str) -> SplitStatus:
