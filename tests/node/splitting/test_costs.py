@@ -3,9 +3,14 @@
 import pytest
 import trio
 
+from chronosdb.client import Event
+from chronosdb.node.partition.division import Division
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.views.timers import Timers
+from chronosdb.node.splitting.copier import Copier
 from tests.node.splitting.support import KEYS, drain, fill, home
+from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 from tests.support.kafka import kafka_broker, records_in
 
@@ -98,3 +103,53 @@ async def test_upcoming_events_and_timers_are_counted_once(clock):
         await db.split_topic("t", 4)
         assert sum((await db.stats()).topics[0].upcoming) == len(KEYS)
         assert sum(len(partition.timers.wheel) for partition in node.partitions()) == len(KEYS)
+
+
+async def fill_megabytes(db, megabytes):
+    for _ in range(megabytes * 2):
+        await db.publish_many("t", [Event(payload=bytes(5000)) for _ in range(100)])
+
+
+async def test_a_new_partition_opens_without_reading_its_copy(clock):
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await fill_megabytes(db, 7)
+        await db.split_topic("t", 2)
+        [child] = [one for one in node.partitions() if one.id.partition == 1]
+        assert child.history().log.segments()[-1].nbytes < 2**21
+
+
+async def test_a_new_partition_loads_no_timers_that_have_fired(clock, monkeypatch):
+    loaded = []
+    load_portion = Timers.load_portion
+
+    def noted(timers, portion):
+        loaded.append(portion.due.size)
+        load_portion(timers, portion)
+
+    monkeypatch.setattr(Timers, "load_portion", noted)
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await fill_megabytes(db, 2)
+        await trio.sleep(20)
+        await db.split_topic("t", 2)
+    assert loaded
+    assert not any(loaded)
+
+
+async def test_no_leader_reads_its_log_while_the_copies_are_closed(clock, monkeypatch):
+    scans = []
+    monkeypatch.setattr(Division, "scan", lambda *arguments: scans.append(arguments))
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await db.create_topic("t")
+        await fill(db, "due")
+        for node in nodes.nodes.values():
+
+            async def slowly(function, *arguments, run=node.threads.run):
+                if getattr(function, "__func__", None) is Copier._hand_over:
+                    await trio.sleep(1)
+                return await run(function, *arguments)
+
+            monkeypatch.setattr(node.threads, "run", slowly)
+        await db.split_topic("t", 2)
+    assert not scans

@@ -42,17 +42,19 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
     unmark(disk, data_dir, identity)
 
 
-def mark_for_removal(disk: Disk, data_dir: DataDir, identity: PartitionId) -> None:
-    """Have the next start remove a partition, unless `unmark` is called first. Blocking I/O."""
-    marker = join(data_dir.partitions, identity.directory + _MARKER)
-    if not disk.exists(marker):
-        disk.open(marker, create=True).close()
+def mark_for_removal(disk: Disk, data_dir: DataDir, *identities: PartitionId) -> None:
+    """Have the next start remove partitions, unless `unmark` is called first. Blocking I/O."""
+    for identity in identities:
+        marker = join(data_dir.partitions, identity.directory + _MARKER)
+        if not disk.exists(marker):
+            disk.open(marker, create=True).close()
     disk.fsync_dir(data_dir.partitions)
 
 
-def unmark(disk: Disk, data_dir: DataDir, identity: PartitionId) -> None:
+def unmark(disk: Disk, data_dir: DataDir, *identities: PartitionId) -> None:
     """Undo `mark_for_removal`. Does blocking I/O."""
-    disk.unlink(join(data_dir.partitions, identity.directory + _MARKER))
+    for identity in identities:
+        disk.unlink(join(data_dir.partitions, identity.directory + _MARKER))
     disk.fsync_dir(data_dir.partitions)
 
 

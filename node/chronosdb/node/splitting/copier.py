@@ -30,6 +30,10 @@ logger = logging.getLogger(__name__)
 _STEP_BYTES: Final = 256 * 1024
 #: A copy's views are saved after this much of the log, which bounds their memory.
 _SAVE_BYTES: Final = 16 * 1024 * 1024
+#: Towards the end they are saved more often, down to this, because clients wait for the last save.
+_LAST_SAVE_BYTES: Final = 1024 * 1024
+#: Opening a log reads its last segment, so a copy that has nearly caught up seals a longer one.
+_LAST_SEGMENT_BYTES: Final = 4 * 1024 * 1024
 #: How often a copy that has caught up looks for new records, before and during the sealing.
 _FOLLOW_S: Final = 0.1
 _SEALING_S: Final = 0.01
@@ -113,8 +117,9 @@ class Copier:
                 await self._wake.wait()
         # After a failed step, the views of a copy may not match its log.
         if self._keeps and self._division is not None and self.end_lsn is not None:
-            await self._env.threads.run(self._hand_over)
+            # The parent's leader does not wait for the copies, and would have to read its whole log.
             self._opener.divisions[self.parent.log_id, self._target] = self._division
+            await self._env.threads.run(self._hand_over)
         elif not self._keeps or self._is_marked:
             await self._discard()
         self.finished.set()
@@ -193,6 +198,7 @@ class Copier:
         # From here on, an error leaves the copies with different ends, so they must begin anew.
         self.end_lsn = None
         self._mark()
+        save_bytes = max(_LAST_SAVE_BYTES, min(_SAVE_BYTES, stop_lsn - start_lsn))
         for copy in self._copies:
             records = copy.log.copy(raw, is_scratch=True)
             if copy.log.end_lsn < start_lsn + len(raw):
@@ -200,32 +206,38 @@ class Copier:
             for record in records:
                 copy.state.apply(record)
             copy.state.timers.place()
-            if copy.state.applied_lsn - copy.state.saved_lsn >= _SAVE_BYTES:
+            if copy.state.applied_lsn - copy.state.saved_lsn >= save_bytes:
                 copy.log.sync()
-                copy.state.save()
+                self._save(copy)
+            last = copy.log.segments()[-1]
+            if save_bytes == _LAST_SAVE_BYTES and last.nbytes > _LAST_SEGMENT_BYTES:
+                copy.log.seal(last.start.lsn)
         self._division.add(records)
         self.end_lsn = start_lsn + len(raw)
         return len(raw)
 
+    def _save(self, copy: OpenReplica) -> None:
+        """Write a checkpoint without the timers that have fired, which an opening would have to skip."""
+        copy.state.timers.sweep(self._env.clock.now_ms())
+        copy.state.save()
+
     def _mark(self) -> None:
         if not self._is_marked:
             self._is_marked = True
-            for child in self.children:
-                mark_for_removal(self._env.disk, self._opener.data_dir, child)
+            mark_for_removal(self._env.disk, self._opener.data_dir, *self.children)
 
     def _make_durable(self) -> None:
         for copy in self._copies:
             copy.log.sync()
         if self._is_marked:
-            for child in self.children:
-                unmark(self._env.disk, self._opener.data_dir, child)
+            unmark(self._env.disk, self._opener.data_dir, *self.children)
             self._is_marked = False
 
     def _hand_over(self) -> None:
         self._make_durable()
         for copy in self._copies:
             if copy.log.has_space():
-                copy.state.save()
+                self._save(copy)
         self._close()
 
     def _close(self) -> None:

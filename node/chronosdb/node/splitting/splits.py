@@ -43,9 +43,7 @@ _SURVEY_MS: Final = 1000
 #: Writes wait for one attempt to seal for at most this long, and a split makes this many.
 _SEAL_S: Final = 2.0
 _SEAL_ATTEMPTS: Final = 5
-_SPACE_WARNING: Final = (
-    "the topic has no retention limit, so the copies keep their space until the upgrade is finalized"
-)
+_SPACE_WARNING: Final = "the topic has no retention limit, so the copies keep their space until the upgrade is finalized"
 _KAFKA_WARNING: Final = (
     "a Kafka producer keeps a key's order across the split only if it partitions by CRC-32, as"
     " librdkafka does, and not for records that it has queued or in an open transaction when it"
