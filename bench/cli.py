@@ -20,6 +20,7 @@ from bench.measuring import Options, measure
 from bench.peers import suite
 from bench.pieces import (
     blocking,
+    buffers,
     bullmq,
     burst,
     capacity,
@@ -70,6 +71,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "blocking": blocking.piece,
     "drain": drain.piece,
     "handlers": handlers.piece,
+    "buffers": buffers.piece,
     "transactions": transactions.piece,
     "replay": replay.piece,
     "lateness": lateness.piece,
@@ -113,6 +115,7 @@ _EXPLICIT_ONLY: Final = (
     "capacity",
     "idle",
     "machines",
+    "buffers",
     "failover",
     "catch-up",
     "scale",

@@ -18,11 +18,11 @@ from bench.lab import WORK_S_MAX, Lab
 from bench.peers.redis import plain_redis
 from bench.peers.server import ROOT
 
-_APP: Final = "bench.peers.celery_app"
-_WORKER: Final = (
+APP: Final = "bench.peers.celery_app"
+WORKER: Final = (
     sys.executable,
     *("-m", "celery"),
-    *("--app", _APP),
+    *("--app", APP),
     "worker",
     "--pool=threads",
     "--concurrency=8",
@@ -58,6 +58,16 @@ def _on_redis(tasks: int, lab: Lab) -> Figures:
         return _measure(f"redis://127.0.0.1:{port}", tasks, home)
 
 
+def run_times_s(worker: subprocess.Popen[bytes], times: Path, log: Path, count: int) -> list[float]:
+    """Wait until `count` tasks have run, and return their times. Raises BenchError."""
+    deadline_s = time.monotonic() + WORK_S_MAX
+    while (text := times.read_text()).count("\n") < count:
+        if worker.poll() is not None or time.monotonic() > deadline_s:
+            raise BenchError(f"the worker did not run all tasks: {log.read_text()[-500:]}")
+        time.sleep(0.25)
+    return sorted(map(float, text.split()))
+
+
 def _measure(url: str, tasks: int, home: Path) -> Figures:
     times = home / "times"
     log = home / "worker.log"
@@ -65,32 +75,24 @@ def _measure(url: str, tasks: int, home: Path) -> Figures:
     env = {**os.environ, "CELERY_BROKER_URL": url, "BENCH_TIMES": str(times)}
 
     def enqueue_s(count: int, countdown_s: int, *flags: str) -> float:
-        command = [sys.executable, "-m", _APP, str(count), str(countdown_s), *flags]
+        command = [sys.executable, "-m", APP, str(count), str(countdown_s), *flags]
         try:
             return float(subprocess.check_output(command, cwd=ROOT, env=env, timeout=WORK_S_MAX))
         except subprocess.SubprocessError as error:
             raise BenchError(f"the client failed: {error}") from None
 
-    def run_times_s(count: int) -> list[float]:
-        deadline_s = time.monotonic() + WORK_S_MAX
-        while (text := times.read_text()).count("\n") < count:
-            if worker.poll() is not None or time.monotonic() > deadline_s:
-                raise BenchError(f"the worker did not run all tasks: {log.read_text()[-500:]}")
-            time.sleep(0.25)
-        return sorted(map(float, text.split()))
-
     enqueue_s(tasks, 0)
     with (
         log.open("wb") as output,
-        subprocess.Popen(_WORKER, cwd=ROOT, env=env, stdout=output, stderr=output) as worker,
+        subprocess.Popen(WORKER, cwd=ROOT, env=env, stdout=output, stderr=output) as worker,
     ):
         try:
-            ran_s = run_times_s(tasks)
+            ran_s = run_times_s(worker, times, log, tasks)
             before = resident_bytes(worker.pid)
             delayed_s = enqueue_s(tasks, _DAY_S)
             # Once this task has run, the worker has fetched whatever it will of the others.
             enqueue_s(1, 0)
-            run_times_s(tasks + 1)
+            run_times_s(worker, times, log, tasks + 1)
             waiting = resident_bytes(worker.pid)
             worker.kill()  # On Redis, it would compete for the cores by fetching the next tasks.
             return {
