@@ -144,6 +144,19 @@ class Rabbit:
         until(lambda: _listens(self._ports[number]), timeout_s=180)
 
 
+@contextmanager
+def redis_server(directory: Path) -> Iterator[str]:
+    """Run Redis, and yield its URL."""
+    port = free_port()
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as server:
+        try:
+            until(lambda: _listens(port))
+            yield f"redis://127.0.0.1:{port}/0"
+        finally:
+            server.kill()
+
+
 def _listens(port: int) -> bool:
     with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
         return True

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from itertools import count
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, TypeAlias, TypeVar, cast
 
 from kombu.exceptions import ChannelError
 from kombu.message import Message
@@ -21,9 +21,10 @@ from chronosdb.contrib.celery.continuation import is_sending_task
 from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.internals import is_task_consumer, mark_revoked
+from chronosdb.contrib.celery.internals import is_migration, is_task_consumer, mark_revoked
 from chronosdb.contrib.celery.leases import Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
+from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.runtime import new_id, now_s
@@ -41,6 +42,9 @@ _GET_S: Final = 2.0
 #: A forked child keeps its parent's `Leases` here. If they were garbage collected, that would end
 #: the parent's subscriptions.
 _parents_leases: Final[list[Leases]] = []
+
+
+_Unacked: TypeAlias = Lease | DelayedTask | Callable[[], None]
 
 
 class Declared(NamedTuple):
@@ -93,9 +97,9 @@ class Channel(StdChannel):
         self._leases = Leases(self._broker.db, self._wake)
         self._early_acks: EarlyAcks | None = None
         self._consumers: dict[str, Consumer] = {}
-        #: The messages not yet acked, by delivery tag: the lease of one from a stored queue, or the
-        #: function that requeues one from a temporary queue.
-        self._unacked: dict[str, Lease | Callable[[], None]] = {}
+        #: The messages not yet acked, by delivery tag: the lease of one from a stored queue, a task
+        #: that is being migrated, or the function that requeues one from a temporary queue.
+        self._unacked: dict[str, _Unacked] = {}
         #: The topics of the bands that existed when the consumers last subscribed.
         self._bands = self._broker.queues.bands
 
@@ -318,7 +322,10 @@ class Channel(StdChannel):
         if mailbox is None and queue in self._temporary and not broker.queues.is_declared(queue):
             raise _not_found("queue", queue)
         place = len(self._consumers) if self._queues_in_order else 0
-        self._consumers[consumer_tag] = Consumer(queue, callback, no_ack, mailbox, place)
+        delayed = (
+            delayed_tasks(broker, queue) if mailbox is None and is_migration(callback) else None
+        )
+        self._consumers[consumer_tag] = Consumer(queue, callback, no_ack, mailbox, place, delayed)
         if mailbox is not None:
             mailbox.attach(self._wake)
             return
@@ -352,7 +359,7 @@ class Channel(StdChannel):
         """
         broker = self.broker
         while self._inherited:
-            tag, (queue, callback, no_ack, mailbox, _) = self._inherited.popitem()
+            tag, (queue, callback, no_ack, mailbox, *_) = self._inherited.popitem()
             if mailbox is not None:
                 own = broker.mailboxes.declare(queue, mailbox.arguments)
                 for binding in mailbox.bindings:
@@ -405,8 +412,20 @@ class Channel(StdChannel):
                 self._leases.requeue(lease)
                 continue
             consumer = self._consumers[lease.feed.tag]
-            if message := self._from_lease(lease, no_ack=consumer.no_ack):
+            skips_revoked = consumer.delayed is not None
+            if message := self._from_lease(
+                lease, no_ack=consumer.no_ack, skips_revoked=skips_revoked
+            ):
                 consumer.callback(message)
+                return True
+        return self._deliver_delayed()
+
+    def _deliver_delayed(self) -> bool:
+        """Pass a task that is not due to `celery migrate`, and return whether there was one."""
+        for consumer in self._consumers.values():
+            if consumer.delayed is not None and (task := next(consumer.delayed, None)):
+                self._unacked[tag := str(next(self._tags))] = task
+                consumer.callback(self._message(task.envelope, tag, redelivered=False))
                 return True
         return False
 
@@ -452,6 +471,8 @@ class Channel(StdChannel):
         for tag in (*earlier, delivery_tag):
             if isinstance(held := self._settle(tag), Lease):
                 self._leases.ack(held)
+            elif isinstance(held, DelayedTask):
+                held.remove()
         # A running event loop sends all the acks of its turn together.
         if not (self.connection.has_event_loop and self._leases.is_consuming):
             self._leases.flush()
@@ -460,7 +481,7 @@ class Channel(StdChannel):
         """Return a message to its queue, or else make it a dead letter."""
         held = self._settle(delivery_tag)
         if not isinstance(held, Lease):
-            if requeue and held is not None:
+            if requeue and callable(held):
                 held()
         elif requeue:
             self._leases.requeue(held)
@@ -473,7 +494,7 @@ class Channel(StdChannel):
         for tag in list(self._unacked):
             self.basic_reject(tag, requeue=True)
 
-    def _settle(self, tag: str) -> Lease | Callable[[], None] | None:
+    def _settle(self, tag: str) -> _Unacked | None:
         """Remove a message from the unacked ones, and return its lease or requeue function."""
         if self.connection is None:
             raise ConnectionLost("the channel is closed, so the message is delivered again")
@@ -489,10 +510,13 @@ class Channel(StdChannel):
             self._unacked[tag] = partial(mailbox.put, payload, front=True)
         return self._message(Envelope.decode(payload), tag, redelivered=False)
 
-    def _from_lease(self, lease: Lease, *, no_ack: bool) -> Message | None:
+    def _from_lease(
+        self, lease: Lease, *, no_ack: bool, skips_revoked: bool = False
+    ) -> Message | None:
         """Turn a leased event into a kombu message.
 
-        Dead-letter it and return None if it is not one.
+        Dead-letter it and return None if it is not one. With `skips_revoked`, keep a revoked task
+        and return None, because another broker's worker would run it.
         """
         try:
             envelope = Envelope.decode(lease.event.payload)
@@ -502,9 +526,13 @@ class Channel(StdChannel):
             log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
             self._leases.reject(lease, str(error))
             return None
-        envelope.revoked |= self.broker.revocations.is_noted(lease.event, envelope)
+        times_ms = lease.event.published_ts, lease.event.schedule_ts + lease.event.lateness_ms
+        envelope.revoked |= self.broker.revocations.is_noted(envelope, *times_ms)
         envelope.advance_to(lease.event.schedule_ts)  # The event may have been rescheduled.
         self._unacked[tag := str(next(self._tags))] = lease
+        if envelope.revoked and skips_revoked:
+            log.warning("task %s is revoked, and is not migrated", envelope.task_id)
+            return None
         if no_ack:
             self.basic_ack(tag)
         message = self._message(envelope, tag, redelivered=lease.event.attempt > 1)

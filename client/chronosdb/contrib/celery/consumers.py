@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from kombu.message import Message
 
 from chronosdb.contrib.celery.mailboxes import Mailbox
+from chronosdb.contrib.celery.migration import DelayedTask
 
 
 class Consumer(NamedTuple):
@@ -20,3 +21,5 @@ class Consumer(NamedTuple):
     #: The queue's rank among those of the channel, within one band of priorities. The lowest is
     #: first.
     place: int
+    #: Only for `celery migrate`: the queue's tasks that are not due.
+    delayed: Iterator[DelayedTask] | None = None

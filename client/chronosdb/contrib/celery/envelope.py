@@ -121,6 +121,11 @@ class Envelope:
     def advance_to(self, due_ms: int) -> None:
         """Make the ETA no later than `due_ms`, because a worker holds a task until its ETA."""
         if (self.due_ms or 0) > due_ms:
+            self.set_eta(due_ms)
+
+    def set_eta(self, due_ms: int) -> None:
+        """Make `due_ms` the task's ETA."""
+        if self.due_ms != due_ms:
             self.headers["eta"] = (_EPOCH + max(0, due_ms) * _MILLISECOND).isoformat()
 
 

@@ -13,6 +13,7 @@ from pkgutil import resolve_name
 from typing import Any, Final
 
 _CONSUMER: Final = "celery.worker.consumer.consumer"
+_MIGRATE: Final = "celery.contrib.migrate"
 
 #: Each name, as "module:attribute", with the reason for which we use it.
 NAMES: Final = {
@@ -78,6 +79,23 @@ def is_task_consumer(callback: object) -> bool:
     """Tell whether a callback is that of the kombu consumer through which a worker gets its tasks."""
     handler = getattr(getattr(callback, "__self__", None), "on_message", None)
     return getattr(handler, "__module__", None) == _CONSUMER
+
+
+def is_migration(callback: object) -> bool:
+    """Tell whether a callback is that of the kombu consumer through which `celery migrate` reads.
+
+    Of the module's tools, only that command declares the queues on another broker.
+    """
+    callbacks = getattr(getattr(callback, "__self__", None), "callbacks", None) or ()
+    inner = [cell.cell_contents for one in callbacks for cell in _closure(one)]
+    owners = (getattr(one, "__self__", None) for one in (*callbacks, *inner))
+    return any(type(one).__module__ == _MIGRATE and one.on_declare_queue for one in owners if one)
+
+
+def _closure(callback: object) -> tuple[Any, ...]:
+    """Return the cells of the wrapper with which `celery migrate --tasks` filters a callback."""
+    is_wrapper = getattr(callback, "__module__", None) == _MIGRATE
+    return (is_wrapper and getattr(callback, "__closure__", None)) or ()
 
 
 def slot_releaser(worker: Any) -> Callable[[], None] | None:

@@ -21,7 +21,7 @@ from typing import Final
 from kombu.serialization import loads
 
 from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded, Seams
-from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import revocation_lasts_ms
 from chronosdb.contrib.celery.names import GROUP
@@ -109,7 +109,7 @@ class Revocations:
             for name in list(islice(self._noted, max(0, len(self._noted) - _NOTES_MAX))):
                 del self._noted[name]
 
-    def is_noted(self, event: SyncDelivery, envelope: Envelope) -> bool:
+    def is_noted(self, envelope: Envelope, published_ms: int, delivered_ms: int) -> bool:
         """Tell whether a delivered task is revoked, according to the notes loaded so far.
 
         A task that was sent before its revocation always is. A later one is only if it is delivered
@@ -119,8 +119,8 @@ class Revocations:
         if not self._noted or envelope.task_id is None:
             return False
         at_ms = self._noted.get(event_id(envelope.task_id), 0)
-        seen_ms = event.published_ts if envelope.is_retry else event.schedule_ts + event.lateness_ms
-        return event.published_ts <= at_ms or _is_remembered(at_ms, seen_ms)
+        seen_ms = published_ms if envelope.is_retry else delivered_ms
+        return published_ms <= at_ms or _is_remembered(at_ms, seen_ms)
 
     def applied_to(self, envelope: Envelope) -> Envelope:
         """Return the envelope to store, which is changed only for a revoked task's distant retry.
