@@ -21,7 +21,7 @@ async def start_standalone(nodes: Cluster) -> None:
 
 
 async def restart_as_cluster(nodes: Cluster) -> None:
-    """Restart n1 as the first node of a cluster, as docs/operations.md describes."""
+    """Restart n1 as the first node of a cluster, as docs/machines.md describes."""
     n1 = nodes["n1"]
     await n1.stop()
     n1.settings |= {

@@ -209,6 +209,6 @@ class ClusterOperations(BaseSession):
         if operations is None:
             raise InvalidArgument(
                 "this operation needs a cluster, but the node is standalone; see"
-                " docs/operations.md to convert it"
+                " docs/machines.md to convert it"
             )
         return operations
