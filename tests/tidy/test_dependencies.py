@@ -146,6 +146,17 @@ def test_every_dependency_is_locked_with_hashes() -> None:
     assert set(RUNTIME + DEVELOPMENT) - set(locked) == set()
 
 
+def test_the_demo_installs_what_runs_at_the_locked_versions_and_no_tools() -> None:
+    run, full = (
+        set(re.findall(r"^([a-z0-9._-]+)==(\S+)", read(name), re.MULTILINE))
+        for name in ("requirements-run.lock", "requirements.lock")
+    )
+    assert run <= full
+    names = {name for name, _ in run}
+    assert names >= set(RUNTIME)
+    assert names & set(DEVELOPMENT) == {"editables", "hatchling"}
+
+
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
 @pytest.mark.parametrize("system", ["linux", "darwin"])
