@@ -12,6 +12,7 @@ from unittest.mock import patch
 import trio
 
 from chronosdb.client import (
+    ChronosError,
     ConnectionLost,
     Delivery,
     NotLeader,
@@ -20,11 +21,12 @@ from chronosdb.client import (
     Timeout,
     Worker,
 )
+from chronosdb.client.sync import SyncDelivery
 from chronosdb.client.sync.bridge import Bridge
 from tests.handlers.connections import Connections
 from tests.handlers.history import Call, Life
 from tests.handlers.kafka import BROKEN, KafkaClient
-from tests.handlers.programs import name_in
+from tests.handlers.programs import WIND_UP_S, name_in
 from tests.support.stopped_tasks import Process
 from tests.support.webhooks import Receiver
 
@@ -35,7 +37,7 @@ BATCH_S = 0.3
 #: A thread that does not reach its next stop within this many real seconds has hung.
 _THREAD_S = 60
 #: How often an HTTP worker renews a lease, which is within the manual's two seconds.
-_RENEW_S = 1.5
+RENEW_S = 1.5
 _thread_left = threading.Event()
 
 
@@ -138,16 +140,16 @@ class InProcess:
             self._world.history.calls.append(call)
         return call, is_first
 
-    async def _work(self, call, is_first):
+    async def _work(self, call, is_first, sleep=trio.sleep):
         """Let a call's time pass. Return its job's `then` if this is the first call."""
         seconds = call.job.seconds
         if not is_first and (seconds >= self.life.plan.timeout_s or call.job.then == "block"):
             seconds = 0.2
         try:
             if seconds:
-                await trio.sleep(seconds)
+                await sleep(seconds)
         except trio.Cancelled:
-            call.has_failed = True
+            call.has_failed = call.told_s == inf
             raise
         finally:
             call.end_s = min(call.end_s, trio.current_time())
@@ -221,29 +223,50 @@ class WorkerProcess(InProcess):
 
     async def _on_loop(self, payload: bytes, event: Delivery):
         call, is_first = self._begin(payload)
-        if error := _ERRORS.get(await self._work(call, is_first)):
-            raise error("as asked")
-        if call.job.then == "transact":
-            call.has_failed = True
-            async with event.transaction() as transaction:
-                transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
-            call.has_failed = False
-            call.has_committed = True
 
-    def _in_thread(self, payload: bytes):
+        async def sleep(seconds):
+            try:
+                await trio.sleep(seconds)
+            finally:
+                if event.stop_requested:
+                    with trio.CancelScope(shield=True):
+                        await _wind_up(call)
+
+        try:
+            if error := _ERRORS.get(await self._work(call, is_first, sleep)):
+                raise error("as asked")
+        finally:
+            if call.job.then == "transact" and call.told_s < inf:
+                with trio.move_on_after(1, shield=True), suppress(ChronosError):
+                    await self._commit(call, event)
+        if call.job.then == "transact" and call.told_s == inf:
+            call.has_failed = True
+            await self._commit(call, event)
+            call.has_failed = False
+
+    async def _commit(self, call, event):
+        async with event.transaction() as transaction:
+            transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
+        call.has_committed = True
+
+    def _in_thread(self, payload: bytes, event: SyncDelivery):
         result = SimpleQueue()
-        self._entered.put((payload, result))
+        self._entered.put((payload, event._delivery, result))
         if error := result.get():
             raise error("as asked")
 
     async def _wait_for_thread(self, returned):
-        payload, result = self._entered.get(timeout=_THREAD_S)
+        payload, event, result = self._entered.get(timeout=_THREAD_S)
+
+        async def sleep(seconds):
+            if await event.wait_for_stop(seconds):
+                await _wind_up(call)
 
         async def work():
             then = ""
             try:
                 with self._process.bearing():
-                    then = await self._work(call, is_first)
+                    then = await self._work(call, is_first, sleep)
             finally:
                 _thread_left.clear()
                 result.put(_ERRORS.get(then))
@@ -254,6 +277,11 @@ class WorkerProcess(InProcess):
         call, is_first = self._begin(payload)
         self._world.start_soon(work)
         await returned.wait()
+
+
+async def _wind_up(call):
+    call.told_s = trio.current_time()
+    await trio.sleep(WIND_UP_S)
 
 
 _ERRORS = {"fail": RuntimeError, "panic": Panic, "reject": Reject}
@@ -305,20 +333,32 @@ class PullProcess(InProcess):
 
     async def _handle(self, event):
         receipts = [event["receipt"]]
+        call, is_first = self._begin(event["payload"].encode())
+        told = trio.Event()
+
+        async def sleep(seconds):
+            with trio.move_on_after(seconds):
+                await told.wait()
+            if told.is_set():
+                await _wind_up(call)
+
         async with trio.open_nursery() as renewing:
-            renewing.start_soon(self._renew, receipts)
-            then = await self._work(*self._begin(event["payload"].encode()))
-            if then in _ERRORS:
+            renewing.start_soon(self._renew, receipts, told)
+            then = await self._work(call, is_first, sleep)
+            if call.told_s < inf:
+                await self._post("release", 2, receipts=receipts, started=True)
+            elif then in _ERRORS:
                 await self._post("nack", 2, receipts=receipts, dead_letter=then == "reject")
             else:
                 await self._post("ack", 2, receipts=receipts)
             renewing.cancel_scope.cancel()
 
-    async def _renew(self, receipts):
+    async def _renew(self, receipts, told):
         lease_s = self._world.program.ack_timeout_s
         while True:
-            await trio.sleep(min(_RENEW_S, lease_s / 3))
-            await self._post("extend", 1, receipts=receipts, lease=lease_s)
+            await trio.sleep(min(RENEW_S, lease_s / 3))
+            if "stop" in await self._post("extend", 1, receipts=receipts, lease=lease_s):
+                told.set()
 
     async def _post(self, verb, within_s, **fields):
         """Repeat a request until a machine answers it."""
@@ -346,7 +386,18 @@ class WebhookProcess(InProcess):
         await self._world.stage.serve_endpoint(receiver.serve)
 
     async def _respond(self, request):
-        then = await self._work(*self._begin(request.body))
+        call, is_first = self._begin(request.body)
+
+        async def sleep(seconds):
+            """Work, and give up if the node closes the call of a job that was to stop."""
+            with trio.move_on_after(seconds):
+                await request.closed()
+                if self._world.may_be_stopped(call.job):
+                    call.told_s = trio.current_time()
+                    return
+                await trio.sleep_forever()
+
+        then = await self._work(call, is_first, sleep)
         return 500 if then in _ERRORS else 204
 
 

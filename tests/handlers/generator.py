@@ -29,6 +29,7 @@ _PHASES = {
     "split": (*SPLIT_PHASES, "sealing", "opening", "end"),
     "backup": ("cutting", "copying"),
     "undo_cancel": ("cancelled",),
+    "stop": ("requested",),
     **dict.fromkeys(("restore", "restart", "kill"), _DOWN),
     "stay_away": ("down", "dropped", "dropped", "returning"),
     **dict.fromkeys(("drain", "rebalance", "add_machine"), ("moving",)),
@@ -38,15 +39,24 @@ _OUTAGES = ("restart", "kill", "stay_away", "freeze", "hang_disk", "wrong_clock"
 _OUTAGES += ("change_workers", "replace_machine")
 #: Some faults take three or four steps. Those of one theme are likely to be in one program.
 _THEMES = {
-    "consumers": ("flood", "long_jobs", "urgent", "pause", "cancel", "kill_consumer", "deploy"),
-    "splits": ("split", "long_jobs", "expiring", "trickle", "backup", "repeat", "audit"),
+    "consumers": (
+        "flood",
+        "long_jobs",
+        "urgent",
+        "pause",
+        "cancel",
+        "stop",
+        "kill_consumer",
+        "deploy",
+    ),
+    "splits": ("split", "long_jobs", "expiring", "trickle", "backup", "repeat", "audit", "stop"),
     "machines": ("stay_away", "wrong_clock", "change_workers", "busy_port", "drain", "rebalance"),
 }
 #: The steps that end at once, with the chance that one starts a volley of them.
 _SHORT = dict.fromkeys(("cancel", "cancel_key", "erase", "reschedule", "update_topic"), 0.04)
 _SHORT |= dict.fromkeys(("reset", "retry_now", "retry_letters", "audit", "repeat", "timers"), 0.04)
 _SHORT |= dict.fromkeys(("kill_consumer", "deploy", "cancel_split", "backup", "undo_cancel"), 0.04)
-_SHORT |= {"transfer": 0.5, "finalize": 1}
+_SHORT |= {"transfer": 0.5, "finalize": 1, "stop": 0.15}
 _QUICK_WORK = ("burst", "delayed", "expiring", "urgent", "poison", "new_group", "thaw_producer")
 #: These happen at most once in a program, because they take long or cannot be repeated.
 _ONCE = ("finalize", "replace_machine", "add_machine", "restore", "stay_away", "poison")
@@ -435,6 +445,28 @@ class _Steps:
         return (
             self.rng.choice([job for job in self.jobs if not job.key.startswith("timer")][-30:]),
         )
+
+    def stop(self):
+        """Stop a new long job with others of its key behind it, an earlier long job, or any job."""
+        rng = self.rng
+        long = [job for job in self.jobs if job.seconds >= 4 and job.then != "block"]
+        if (choice := rng.random()) < 0.15:
+            return *self.cancel(), rng.random() < 0.5
+        if choice < 0.35 and long:
+            return long[-1], rng.random() < 0.3
+        key = f"long{len(self.jobs)}"
+        seconds = min(self.long_s(), 20)
+        self.work_left_s += seconds  # Little of it is going to run.
+        job = self.job(key, seconds, rng.choice(("", "", "transact", "transact", "fail", "reject")))
+        self.add("long_jobs", self.via(), [job, self.job(key, 0.2), self.job(key, 0.2)])
+        self.add("reach", "long_jobs", "end")
+        self.add("wait", rng.choice((0.3, 1.1)))
+        # The job may have to outlast one of these first, or meet it on its way.
+        if rng.random() < 0.4:
+            name = rng.choice(("split", "split", "restart", "kill"))
+            self.step(name)
+            self.add("reach", name, rng.choice((*_PHASES[name], "end")))
+        return job, rng.random() < 0.2
 
     def cancel_key(self):
         return (self.tenant(),)

@@ -46,6 +46,8 @@ class Call:
     end_s: float = inf
     has_failed: bool = False
     has_committed: bool = False
+    #: When the handler learnt that it is to stop.
+    told_s: float = inf
 
 
 @dataclass(eq=False)
@@ -87,6 +89,8 @@ class Change:
     returned_s: float = inf
     #: Empty if the call failed.
     outcome: str = ""
+    #: Whether it is a cancel that also stops running jobs.
+    stops: bool = False
 
 
 class Reading(NamedTuple):

@@ -48,6 +48,10 @@ class Ledger:
             if self.is_kept(one.called_s, one.returned_s)
         ]
 
+    def stops(self, job):
+        """Return the acknowledged stops that have reached a job, for good."""
+        return [one for one in self.certain_changes(job, inf, "cancel") if one.stops]
+
     def is_erased(self, job, by_s):
         return bool(self.certain_changes(job, by_s, "erase"))
 

@@ -18,6 +18,8 @@ TIMER_S = 3000
 WORKERS = ("async", "def")
 #: The consumers that use HTTP, and so have no connection that could tell of their death.
 OVER_HTTP = ("pull", "typescript", "webhook")
+#: A worker's handler goes on for this long after it was told to stop, and keeps its slot and key.
+WIND_UP_S = 2.0
 _TOKEN = re.compile(rb"job<([^;]+);")
 
 

@@ -59,6 +59,22 @@ def split(begin_s, end_s, outcome="done"):
 _SMALL = [(Job(f"k{n}.{n}", f"k{n}", 0.3), n // 8 * 0.3) for n in range(200)]
 _OVERTAKING = [(job, at_s, 1) for job, at_s in FLOOD[1:]]
 _LONG = Job("long.0", "long", 9)
+
+
+def stopped(starts=((_LONG, 0),), *more, fields=(), **call):
+    """Return a case in which `_LONG` is stopped at 1 s. `call` has fields of its first call."""
+    stop = Change("cancel", _LONG, 1, 1.1, "partly_cancelled", stops=True)
+    program, history = case(starts, *more, changes=[stop], **dict(fields))
+    vars(history.calls[0]).update({"told_s": 1.1, "end_s": 3.1} | call)
+    return program, history
+
+
+def _told_without_a_stop():
+    program, history = stopped()
+    history.changes[0].stops = False
+    return program, history
+
+
 BAD = {
     "every_job_is_done": case([], unstarted=[A]),
     "attempts_are_fair": case([(A, 0)], **reading("dead letters", [("g", A.name)])),
@@ -67,6 +83,9 @@ BAD = {
     "no_needless_repeat": case([(A, 0), (A, 0.3)]),
     "transactions_commit_once": case([(A, 0)], **reading("receipts", Counter({"g a.0": 2}))),
     "cancels_hold": case([(A, 0.5)], changes=[Change("cancel", A, 0.1, 0.2, "already_fired")]),
+    "stops_hold": stopped([(_LONG, 0), (_LONG, 4)], has_failed=True),
+    "only_stopped_handlers_are_told": _told_without_a_stop(),
+    "stopped_handlers_are_told": stopped(told_s=2.5),
     "revocations_hold": case([(A, 60)], "ordered", "celery", **reading("revoke", [A])),
     "pauses_hold": case([(A, 0)], limits={"pause": 0}),
     "key_order": case([(B, 0), (A, 0.3)], "keyed"),
@@ -103,6 +122,26 @@ def test_only_a_start_before_a_reset_lets_a_cancel_succeed(start_s, is_broken):
         "changes": [Change("cancel", A, 3, 3.1, "cancelled")],
     }
     assert ("cancels_hold" in broken(*case([(A, start_s)], **fields))) == is_broken
+
+
+_NEXT = Job("long.1", "long", 0.2)
+
+
+@pytest.mark.parametrize(
+    ("history", "rules"),
+    [
+        (stopped([(_LONG, 0), (_NEXT, 3.2)], "keyed"), set()),
+        (stopped([(_LONG, 0), (_NEXT, 1.2)], "keyed"), {"key_order"}),
+        (stopped([(_LONG, 0), (_NEXT, 9)], "keyed"), {"no_idle_capacity"}),
+        (stopped(has_committed=True), {"stops_hold"}),
+        (
+            stopped(fields=reading("dead letters", [("g", _LONG.name)])),
+            {"stops_hold", "attempts_are_fair"},
+        ),
+    ],
+)
+def test_a_stopped_job_holds_its_key_until_it_ends_and_leaves_nothing(history, rules):
+    assert broken(*history) == rules
 
 
 def test_retrying_dead_letters_excuses_no_repeat_without_a_reset():

@@ -158,6 +158,9 @@ class World:
         for process in self._processes:
             process.discard()
 
+    def may_be_stopped(self, job):
+        return any(one.stops and one.target in {job, job.key} for one in self.history.changes)
+
     def job_in(self, payload):
         name = name_in(payload)
         if name is not None and name not in self.jobs:

@@ -171,6 +171,7 @@ async def story(world, model, message_id, key):
         state = model.state(group, last)
         allowed = {state, "expired", outcome.state} if last.withdrawn_late else {state}
         expect("story's state", found.state, allowed)
+        expect("story's stop", found.stop_ts is not None, outcome.is_stopping)
         if state in UNFINISHED[1:]:
             expect("story's attempt", found.attempt, outcome.attempt)
         if group.consumer == "http":  # Buffered events count too, which the model does not know.

@@ -54,6 +54,9 @@ class Subscriber:
     async def extend(self, held):
         await held.handle.extend(1)
 
+    async def is_told(self, held, wait_s):
+        return await held.handle.wait_for_stop(wait_s)
+
     async def nack(self, held, reason, delay_s, counts, final):
         error = LookupError(reason)
         if final:
@@ -104,6 +107,10 @@ class Puller:
 
     async def extend(self, held):
         await self._post("extend", {"receipts": [held.handle], "lease": 1})
+
+    async def is_told(self, held, _wait_s):
+        answer = await self._post("extend", {"receipts": [held.handle], "lease": 1})
+        return answer == {"stop": [held.handle]}
 
     async def nack(self, held, reason, delay_s, counts, final):
         how = {"dead_letter": True} if final else {"delay": delay_s, "counts": counts}

@@ -65,6 +65,8 @@ LONG_WAIT = 3.9
 FIXED_SEEDS = 100
 #: From this seed on, every program may split its topic. Below it, three in ten may.
 SPLIT_SEEDS = 10**9
+#: From this seed on, every second program is about stopping running jobs.
+STOP_SEEDS = 2 * 10**9
 LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
 _CALLS = ("native", "blocking", "http")
 
@@ -106,6 +108,7 @@ THEMES = (
     Theme("supersede replace cancel late_burst nack receive", {"max_attempts": 12}, later=0.2),
     Theme("limit_pending replace keep advance", {"partitions": 1}, via="transaction", later=0.9),
 )
+STOPPING = Theme("cancel cancel_where receive restart transact release ack", later=0.1)
 
 
 class Generator:
@@ -113,7 +116,10 @@ class Generator:
         self._random = random = Random(seed)
         self._left_out = set(LATER_STEPS if seed <= FIXED_SEEDS else ())
         themes = [one for one in THEMES if self._left_out.isdisjoint(one.steps.split())]
-        self._theme = theme = themes[seed % len(themes)]
+        is_stopping = seed >= STOP_SEEDS and seed % 2 == 0
+        self._theme = theme = STOPPING if is_stopping else themes[seed % len(themes)]
+        self._stops = Random(f"stops {seed}")
+        self._stop_share = 0.6 * (seed > FIXED_SEEDS)
         cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))
         settings = Settings(random.choice((1, 1, 2, 3)), random.choice((1, 2, 12)), cleanup)
         self.settings = replace(settings, **theme.settings)
@@ -296,8 +302,16 @@ class Generator:
             del fields["expires"]
         return {"via": self._via("transaction"), **fields}
 
-    def _cancel(self):
+    def _reach(self):
         reach = self._pick("pending", "queued", "retries")
+        if self._theme is STOPPING:
+            return self._pick(reach, "running", "running")
+        return (
+            "running" if reach == "retries" and self._stops.random() < self._stop_share else reach
+        )
+
+    def _cancel(self):
+        reach = self._reach()
         via = self._via("transaction", "kafka") if reach == "pending" else self._via()
         place = {"partition": self._partition()} if via == "kafka" else {}
         return {"via": via, **self._target(), "reach": reach, **place}
@@ -309,7 +323,7 @@ class Generator:
     def _cancel_where(self):
         key = self._pick(*self._keys)
         end = self._pick(None, None, self._later() + 0.25)
-        reach = self._pick("pending", "queued", "retries")
+        reach = self._reach()
         return {"via": self._via(), "key": key, "end": end, "reach": reach}
 
     def _restore(self):

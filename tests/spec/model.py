@@ -125,6 +125,10 @@ class Outcome:
     failures: list = field(default_factory=list)
     #: The retried dead letter, which the story follows.
     successor: Event | None = None
+    #: Whether a running attempt was asked to stop. It is then the last.
+    is_stopping: bool = False
+    #: Its lease was lost with a leader, so it may count as lag until a consumer joins.
+    lingers: bool = False
 
 
 @dataclass(eq=False)
@@ -436,7 +440,7 @@ class Model:
     # ---- changing events ---------------------------------------------------------------------
 
     def cancel(self, message_id, key, reach="pending", events=None):
-        """Cancel the events of an id. `reach` is "pending", "queued" or "retries"."""
+        """Cancel the events of an id. `reach` is "pending", "queued", "retries" or "running"."""
         answers = []
         for event in self.matches(message_id, key) if events is None else events:
             event.cancelled_again |= event.state == "cancelled"
@@ -493,7 +497,7 @@ class Model:
                 most += event.withdrawn_late  # Its groups may have ended it as expired instead.
                 continue
             is_unsure = self.is_expired(event) or event.removable
-            if self._takers(event, reach) or not self.groups:
+            if self._takers(event, reach) or self._stoppers(event, reach) or not self.groups:
                 self._withdraw(event, reach)
                 least = least + (not is_unsure)
                 most = most + 1
@@ -557,18 +561,19 @@ class Model:
     def _take(self, event, reach, *, follows_letters=True):
         """Withdraw a fired event that was named by its id, and return the possible outcomes."""
         stopped = False
-        for group in self.groups.values() if reach == "retries" and follows_letters else ():
+        for group in self.groups.values() if reach != "queued" and follows_letters else ():
             last, outcome = self.latest(group, event)
             if last is not event:
                 outcome.state = "withdrawn" if _is_queued(outcome, reach) else outcome.state
-                stopped |= outcome.state == "withdrawn"
+                outcome.is_stopping |= reach == "running" and outcome.state == "running"
+                stopped |= _is_given_up(outcome)
         self._withdraw(event, reach)
         if event.withdrawn:
             return {"cancelled"}
         if stopped:
             return {"partly_cancelled"}
         answers = {"already_fired"}
-        if any(group.outcomes[event].state == "withdrawn" for group in self.groups.values()):
+        if any(_is_given_up(group.outcomes[event]) for group in self.groups.values()):
             answers = {"partly_cancelled"}
         elif any(group not in self.groups.values() for group in event.withdrawn_from):
             answers.add("partly_cancelled")
@@ -587,17 +592,24 @@ class Model:
         own = (g.outcomes[event] for g in self.groups.values() if event.only_for in {None, g.name})
         return [outcome for outcome in own if _is_queued(outcome, reach)]
 
+    def _stoppers(self, event, reach):
+        """Return the outcomes in the groups whose running attempts a cancel stops."""
+        own = (group.outcomes[event] for group in self.groups.values() if reach == "running")
+        return [one for one in own if one.state == "running" and not one.is_stopping]
+
     def _withdraw(self, event, reach):
         if event.withdrawn:
             return
         outcomes = [group.outcomes[event] for group in self.groups.values()]
+        for outcome in self._stoppers(event, reach):
+            outcome.is_stopping = True
         for outcome in self._takers(event, reach):
             outcome.state = "withdrawn"
             event.withdrawn_late |= self.is_expired(event)
         groups = self.groups.values()
         for group in groups:  # An event that has ended may use up its key's turn.
             group.overtaken.pop((event.partition, event.key), None)
-        event.withdrawn_from += [one for one in groups if one.outcomes[event].state == "withdrawn"]
+        event.withdrawn_from += [one for one in groups if _is_given_up(one.outcomes[event])]
         event.withdrawn |= not any(map(_has_started, outcomes))
 
     # ---- groups ------------------------------------------------------------------------------
@@ -669,6 +681,7 @@ class Model:
     def lag(self, group):
         least = len(self.unfinished(group))
         gaps = sum(one.removed for one in group.outcomes if self.settings.cleanup == "compact")
+        gaps += sum(outcome.lingers for outcome in group.outcomes.values())
         return range(least, least + len(self.passed_over(group)) + gaps + 1)
 
     def running(self, group):
@@ -743,7 +756,9 @@ class Model:
         outcome.failures.append((outcome.attempt, reason))
         outcome.counted += counts
         is_last = final or (counts and outcome.counted >= self.settings.max_attempts)
-        if is_last and not self.is_expired(event):
+        if outcome.is_stopping:
+            outcome.state = "stopped"
+        elif is_last and not self.is_expired(event):
             outcome.state = "dead"
             self.letters.append(Letter(event.content, group.name, event, outcome, reason))
         else:
@@ -760,6 +775,7 @@ class Model:
                 for (partition, _), turns in group.overtaken.items():
                     turns[event.key] -= partition == event.partition and turns[event.key] > 0
             outcome.state = "retrying" if outcome.attempt > 1 else "waiting"
+            outcome.state = "stopped" if outcome.is_stopping else outcome.state
 
     def retry_now(self, group, message_id):
         """Make the waiting retries of an id, or all, due. Return their number."""
@@ -773,7 +789,8 @@ class Model:
             outcome = group.outcomes[event]
             outcome.retry_at = 0
             outcome.logged_attempt = outcome.attempt
-        return range(len(sure), len(events) + 1)
+        lingering = sum(outcome.lingers for outcome in group.outcomes.values())
+        return range(len(sure), len(events) + lingering + 1)
 
     def change_leader(self, partition, resumed, *, is_orderly=False):
         """Forget what a partition's leader had not logged: it has restarted, or is another node.
@@ -795,6 +812,9 @@ class Model:
                 if outcome.state in UNFINISHED and (group.name, event) not in resumed:
                     outcome.attempt = outcome.logged_attempt
                     outcome.state = "waiting" if outcome.attempt == 1 else "retrying"
+                    if outcome.is_stopping:
+                        outcome.state = "stopped"
+                        outcome.lingers = True
 
     def split(self, factor, running):
         """Multiply the partitions, which changes only the events' partition numbers (I33).
@@ -988,11 +1008,15 @@ def _is_foreign(timer, content):
 
 
 def _is_queued(outcome, reach):
-    return outcome.state == "waiting" or (outcome.state == "retrying" and reach == "retries")
+    return outcome.state == "waiting" or (outcome.state == "retrying" and reach != "queued")
+
+
+def _is_given_up(outcome):
+    return outcome.state == "withdrawn" or outcome.is_stopping
 
 
 def _has_started(outcome):
-    return outcome.attempt > 1 or outcome.state in {"running", "acked", "dead"}
+    return outcome.attempt > 1 or outcome.state in {"running", "acked", "dead", "stopped"}
 
 
 def _quoted(reason):

@@ -232,6 +232,16 @@ class Rules:
         else:
             answer = await self._via(via).cancel(id, key, reach)
             expect(f"cancel {reach}", answer, model.cancel(id, key, reach))
+        if reach == "running":
+            await self._check_told()
+
+    async def _check_told(self):
+        """Check that exactly the consumers of the stopped attempts know of that, within a second."""
+        for (name, event), got in self.held.items():
+            outcome = self.model.groups[name].outcomes[event]
+            if outcome.state == "running":
+                is_told = await self._consumers[name].is_told(got, int(outcome.is_stopping))
+                expect("request to stop", is_told, outcome.is_stopping)
 
     def _has_hidden_events(self, id, key):  # noqa: A002
         """Tell whether an id has unfinished events behind one that is erased or has another key."""
@@ -270,6 +280,8 @@ class Rules:
         if model.pending(key, end):
             self._cancel_ids[model.step] = cancel_id
         expect(operation, count, model.cancel_where(key, end, reach))
+        if reach == "running":
+            await self._check_told()
 
     async def restore(self, via, steps, key, overdue, dry_run, *, by_id=False):
         """Restore what the last few `steps` have cancelled, or `by_id` the last bulk cancel."""
@@ -506,7 +518,7 @@ class Rules:
             self.model.release(own, event, started=started)
 
     async def transact(self, group, index, verb, **fields):
-        """Ack a delivery together with an effect. An erased event's lease has ended."""
+        """Ack a delivery together with an effect. That of an erased or stopped event is refused."""
         model = self.model
         own = self.model.groups.get(group)
         effect = Effect(verb, Content(**fields))
@@ -518,11 +530,14 @@ class Rules:
             return
         event, got = self._take_held(group, index, "transact")
         if event:
+            is_stopping = own.outcomes[event].is_stopping
             try:
                 await self._transact(got.handle.transaction(), effect)
             except LeaseLost:
-                expect("lost lease", event.erased, True)
+                expect("lost lease", event.erased or is_stopping, True)
+                model.release(own, event)
             else:
+                expect("commit of a stopped job", is_stopping, False)
                 model.ack(own, event)
 
     async def flood(self, group):

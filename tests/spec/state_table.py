@@ -26,6 +26,7 @@ _PATHS = {
     "expired": "fire expire",
     "cancelled": "cancel",
     "withdrawn": "fire withdraw",
+    "stopped": "fire deliver stop fail",
     "erased": "erase",
 }
 _STEPS = {
@@ -33,6 +34,7 @@ _STEPS = {
     "expire": lambda model, *_: model.advance(9),
     "cancel": lambda model, *_: model.cancel("id", "key"),
     "withdraw": lambda model, *_: model.cancel("id", "key", "queued"),
+    "stop": lambda model, *_: model.cancel("id", "key", "running"),
     "erase": lambda model, *_: model.erase("key"),
     "deliver": Model.deliver,
     "ack": Model.ack,
@@ -56,6 +58,7 @@ _CANCELS = {
     "`cancel`": lambda model: model.cancel("id", "key"),
     "`cancel(queued=True)`": lambda model: model.cancel("id", "key", "queued"),
     "`cancel(retries=True)`": lambda model: model.cancel("id", "key", "retries"),
+    "`cancel(running=True)`": lambda model: model.cancel("id", "key", "running"),
 }
 
 
@@ -74,6 +77,8 @@ def _cell(state, operation):
         _STEPS[step](model, model.groups["g"], model.events[0])
     assert _state(model) == state
     answer = " or ".join(sorted(operation(model)))
+    if _state(model) == "running" and model.groups["g"].outcomes[model.events[0]].is_stopping:
+        model.release(model.groups["g"], model.events[0])  # As its handler does, once it is told.
     return answer if _state(model) == state else f"{answer} → **{_state(model)}**"
 
 

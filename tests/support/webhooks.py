@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import inspect
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from unittest.mock import patch
 
 import h11
@@ -40,6 +40,12 @@ class Call:
     #: The number of requests in progress, including this one.
     concurrent: int
     status: int | None = None
+    stream: trio.abc.Stream | None = field(default=None, compare=False, repr=False)
+
+    async def closed(self):
+        """Wait until the node closes the connection, on which it sends nothing meanwhile."""
+        with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            assert not await self.stream.receive_some()
 
     @property
     def id(self):
@@ -99,18 +105,20 @@ class Receiver:
         try:
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError):
                 while (request := await read_request(stream)) is not None:
-                    await stream.send_all(await self._answer(*request))
+                    await stream.send_all(await self._answer(*request, stream))
         finally:
             self.streams.discard(stream)
             await trio.aclose_forcefully(stream)
 
-    async def _answer(self, head, body):
+    async def _answer(self, head, body, stream=None):
         headers = {name.decode(): value.decode() for name, value in head.headers}
         is_check = "webhook-id" not in headers
         assert head.method == (b"OPTIONS" if is_check else b"POST")
         assert len(headers) == len(head.headers)
         self._concurrent += 1
-        call = Call(head.target.decode(), headers, body, self._now_ms(), self._concurrent)
+        call = Call(
+            head.target.decode(), headers, body, self._now_ms(), self._concurrent, stream=stream
+        )
         (self.checks if is_check else self.calls).append(call)
         try:
             answer = (self.respond_to_check if is_check else self.respond)(call)

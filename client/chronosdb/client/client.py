@@ -624,6 +624,7 @@ class Client:
         key: Key | None = None,
         queued: bool = False,
         retries: bool = False,
+        running: bool = False,
     ) -> ChangeResult:
         """Cancel a pending event so that it never fires.
 
@@ -637,12 +638,15 @@ class Client:
         `retries` does the same, and also stops a retry that waits. The event has then run, so the
         outcome is "partly_cancelled".
 
+        `running` does what `retries` does, and also stops the attempts that are running. Their
+        handlers are told, and the event never starts again. The call does not wait for them to end.
+
         Raises:
             NotFound: no such topic.
             Overloaded: the event was queued before a restart or failover, less than the topic's
                 ack timeout ago. A consumer may still hold it.
         """
-        withdraw = m.WithdrawRetries if retries else m.Withdraw if queued else None
+        withdraw = bulk.withdrawal(queued=queued, retries=retries, running=running)
         cancel = partial(Lookup.change, due_ms=None, withdraw=withdraw)
         return await self._look_up(topic, message_id, key, cancel)
 
@@ -679,11 +683,12 @@ class Client:
         dry_run: bool = False,
         queued: bool = False,
         retries: bool = False,
+        running: bool = False,
         period: CancelPeriod | None = None,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
 
-        With `queued` or `retries`, also withdraw and count those that have fired, as `cancel` does.
+        `queued`, `retries` and `running` also reach and count those that have fired, as in `cancel`.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
         call. A `period` is filled in with what `restore_cancelled` needs to undo the call,
         even if that fails halfway. Other arguments and errors are as for `pending`.
@@ -696,6 +701,7 @@ class Client:
             selection,
             queued=queued,
             retries=retries,
+            running=running,
             dry_run=bool(dry_run),
             cancel_id=period.cancel_id or self._ids.token().hex(),
             period=period,

@@ -136,6 +136,13 @@ def _check_no_overdue(counted: RestoreResult) -> None:
         )
 
 
+def withdrawal(*, queued: bool, retries: bool, running: bool) -> type[m.Withdraw] | None:
+    """Return the request that cancels one id with these options; None for a plain `Change`."""
+    if running:
+        return m.WithdrawRunning
+    return m.WithdrawRetries if retries else m.Withdraw if queued else None
+
+
 async def cancel(
     send: Send,
     walk: Walk,
@@ -147,12 +154,14 @@ async def cancel(
     cancel_id: str,
     period: CancelPeriod,
     now_s: Callable[[], float],
+    running: bool = False,
 ) -> tuple[int, str | None]:
     """Cancel the selected events, and fill in `period`.
 
     Return the number of events, and the cursor at which `walk` stopped early, if it did.
     """
     kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else m.CancelWhere
+    kind = m.WithdrawRunningWhere if running else kind
     first_sent_s: dict[int, float] = {}
     total = 0
 

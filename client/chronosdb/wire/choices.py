@@ -21,7 +21,15 @@ if TYPE_CHECKING:
     #: What has become of a fired event in one group.
     ActiveState: TypeAlias = Literal["running", "retrying"]
     OutcomeState: TypeAlias = Literal[
-        ActiveState, "waiting", "acked", "expired", "withdrawn", "dead", "skipped", "finished"
+        ActiveState,
+        "waiting",
+        "acked",
+        "expired",
+        "withdrawn",
+        "stopped",
+        "dead",
+        "skipped",
+        "finished",
     ]
 else:
     AckLevel = Mode = GroupMode = EventState = FoundState = ActiveState = OutcomeState = str

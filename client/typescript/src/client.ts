@@ -29,6 +29,8 @@ export interface CancelOptions extends Lookup {
   queued?: boolean;
   /** Like `queued`, and also stop a retry that is waiting. */
   retries?: boolean;
+  /** Like `retries`, and also stop the attempts that are running. */
+  running?: boolean;
 }
 
 /** The pending events that are due in [start, end), optionally of one key. */
@@ -148,9 +150,10 @@ export class Client {
 
   /** Cancel a pending event. */
   async cancel(topic: string, id: string, options: CancelOptions = {}): Promise<CancelOutcome> {
-    checkFields("the options", options, ["key", "queued", "retries"]);
+    checkFields("the options", options, ["key", "queued", "retries", "running"]);
     const { path, query } = target(topic, id, options);
-    const request = { path, query: { ...query, queued: options.queued, retries: options.retries } };
+    const { queued, retries, running } = options;
+    const request = { path, query: { ...query, queued, retries, running } };
     const change = this.#api.call("DELETE /topics/{topic}/event", request);
     return (await change.then(({ outcome }) => outcome, outcomeOf)) as CancelOutcome;
   }
@@ -207,6 +210,7 @@ export class Client {
       "dry_run",
       "queued",
       "retries",
+      "running",
     ]);
     checkFilters(selection, ["start", "end", "key"]);
     const { start, end, key, ...flags } = selection;

@@ -14,6 +14,7 @@ export type ErrorCode =
   | "not_leader"
   | "overloaded"
   | "protocol"
+  | "stopped"
   | "timeout"
   | "tls"
   | "too_large"

@@ -260,7 +260,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts. */
+        /**
+         * Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts.
+         * @description The status is 200 instead of 204 if some jobs are to stop. A 409 lists those in `details.stop`.
+         */
         post: operations["extend"];
         delete?: never;
         options?: never;
@@ -871,6 +874,14 @@ export interface components {
             receipts: string[];
         };
         /**
+         * Stopping
+         * @description The extended leases whose jobs are to stop. Release each once its work has ended.
+         */
+        Stopping: {
+            /** @description The receipts of the jobs that are to stop. */
+            stop: string[];
+        };
+        /**
          * Extension
          * @description Deliveries whose leases should last for at least `lease` from now.
          */
@@ -988,6 +999,7 @@ export interface components {
          *
          *     Attributes:
          *         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
+         *             "stopped" if `cancel(running=True)` has ended an attempt;
          *             "skipped" if the group began after the event; "finished" if a version before 0.3.0
          *             settled it, which kept no reason.
          *         attempt: The running attempt, or the next one of a retry; otherwise 0.
@@ -999,6 +1011,10 @@ export interface components {
          *         paused: Whether the group is paused, so that it starts no attempt.
          *         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
          *         held_by: What else keeps the group from being sent it now, such as "limit" or "split".
+         *         started_ts: When the running attempt began, in epoch ms; None if that is not known.
+         *         stop_ts: When a stop of its running attempt was requested. The state is "running" until
+         *             the handler has ended, and then "stopped", or "acked" if the handler finished first.
+         *         stopped_by: The user who requested that stop.
          */
         GroupOutcome: {
             /** @description The consumer group's name. */
@@ -1007,7 +1023,7 @@ export interface components {
              * @description What became of the event in this group.
              * @enum {string}
              */
-            state: "waiting" | "running" | "retrying" | "acked" | "expired" | "withdrawn" | "dead" | "skipped" | "finished";
+            state: "waiting" | "running" | "retrying" | "acked" | "expired" | "withdrawn" | "stopped" | "dead" | "skipped" | "finished";
             /** @description The running attempt, or the next one of a retry; otherwise 0. */
             attempt: number;
             /** @description When the retry is due, in epoch ms. */
@@ -1026,6 +1042,12 @@ export interface components {
             key_limited: boolean;
             /** @description What else keeps the group from being sent the event now, or null. */
             held_by: string | null;
+            /** @description When the running attempt began, in epoch ms, if that is known. */
+            started_ts: number | null;
+            /** @description When a stop of the running attempt was requested, in epoch ms. */
+            stop_ts: number | null;
+            /** @description The user who requested that stop. */
+            stopped_by: string | null;
         };
         /**
          * WorkerInfo
@@ -1664,6 +1686,8 @@ export interface operations {
                 queued?: boolean;
                 /** @description Whether to do what `queued` does, and also stop the retries that wait. */
                 retries?: boolean;
+                /** @description Whether to do what `retries` does, and also stop the attempts that are running. */
+                running?: boolean;
                 /** @description The event's key, as text. Events with the same key share a partition. */
                 key?: string | number;
                 /** @description The key in base64, in place of `key`. */
@@ -1849,6 +1873,11 @@ export interface operations {
                      * @default false
                      */
                     retries?: boolean;
+                    /**
+                     * @description Whether to do what `retries` does, and also stop the attempts that are running.
+                     * @default false
+                     */
+                    running?: boolean;
                     /** @description The id of a bulk cancel, which undoes exactly that one. Needs feature level 4. */
                     cancel_id?: string | null;
                     /** @description The event's key, as text. Events with the same key share a partition. */
@@ -2322,6 +2351,15 @@ export interface operations {
             };
         };
         responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Stopping"];
+                };
+            };
             /** @description Success. */
             204: {
                 headers: {

@@ -335,9 +335,8 @@ class FairQueue(LookAheadQueue):
         if not self.has_work(end, now):
             return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
-        first = Lease(
-            member, 1, now.monotonic_ms + (lease_ms or self.policy.ack_timeout_ms), 0, stage
-        )
+        deadline_ms = now.monotonic_ms + (lease_ms or self.policy.ack_timeout_ms)
+        first = Lease(member, 1, deadline_ms, 0, stage, now.monotonic_ms)
         pieces: list[Piece] = []
         is_full = self.is_full
         while (

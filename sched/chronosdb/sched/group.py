@@ -297,7 +297,8 @@ class GroupQueue:
         for first, last, held in self._leases.overlaps(start, stop):
             if replaces(held):
                 self._leases.settle(first, last)
-                self._leases.grant(first, last, lease._replace(failures=held.failures))
+                moved = lease._replace(failures=held.failures, leased_ms=held.leased_ms)
+                self._leases.grant(first, last, moved)
         pieces = [(*run, lease) for run in self.untouched(start, stop)]
         for position, attempt, _, failures in self.next_retries(start, stop - start).tolist():
             if position < stop and attempt <= lease.attempt:
@@ -326,14 +327,15 @@ class GroupQueue:
         if self._departures:
             return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
-        deadline_ms = now.monotonic_ms + (lease_ms or self.policy.ack_timeout_ms)
+        now_ms = now.monotonic_ms
+        deadline_ms = now_ms + (lease_ms or self.policy.ack_timeout_ms)
         fresh_end = 0 if self.is_full else end
         grants = []
         if self._retries.count:
             retries = self._retries.take(limit, end, now.wall_ms)
             limit -= len(retries)
             for start, stop, lease in _coalesced(
-                (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage))
+                (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage, now_ms))
                 for position, retry in retries
             ):
                 self._leases.grant(start, stop, lease)
@@ -343,7 +345,7 @@ class GroupQueue:
         for start, stop in (
             self.visible.exact(fresh) if self.visible.end and self.suspects else fresh
         ):
-            self._leases.grant(start, stop, Lease(member, 1, deadline_ms, 0, stage))
+            self._leases.grant(start, stop, Lease(member, 1, deadline_ms, 0, stage, now_ms))
             grants.append(Grant(start, stop, 1))
         return grants
 

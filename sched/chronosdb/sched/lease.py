@@ -53,6 +53,8 @@ class Lease(NamedTuple):
     #: How many attempts failed before this one.
     failures: int = 0
     stage: Stage = Stage.STARTED
+    #: When the consumer was sent the event, or first reported it to this leader.
+    leased_ms: int = 0
 
 
 #: `(start, stop, lease)`: one lease on the events numbered `[start, stop)`.

@@ -7,7 +7,7 @@ from itertools import combinations, pairwise
 from math import inf
 
 from tests.handlers.periods import overlap, widened
-from tests.handlers.programs import TIMER_S, WORKERS
+from tests.handlers.programs import OVER_HTTP, TIMER_S, WORKERS
 
 #: How much of a rate a key or a node can save up.
 _BURST_S = 0.1
@@ -116,6 +116,47 @@ def cancels_hold(view):
                 is_late and not overlap(doubts, change.called_s, change.returned_s)
             ):
                 yield f"the {said}, and it started at {first_s:.3f}", *view.about(calls[0])
+
+
+def stops_hold(view):
+    """Once its stop is acknowledged, a job neither starts, commits nor becomes a dead letter (I36)."""
+    ledger = view.around.ledger
+    dead = {pair for one in view.history.read("dead letters") for pair in one.value}
+    for job, calls in () if "fetch" in view.group.kinds else view.by_job.items():
+        for stop in () if ledger.may_be_stored_again(job) else ledger.stops(job):
+            # A reset undoes a stop, and forgets the calls that run. A dead letter may be retried.
+            if overlap(widened(view.rewinds, _SPREAD_S), calls[0].start_s, inf) or overlap(
+                view.resets, stop.called_s, inf
+            ):
+                continue
+            had_ended = all(
+                one.end_s < stop.returned_s for one in calls if one.start_s < stop.returned_s
+            )
+            was_dead = had_ended and job.then in {"reject", "crash"}
+            said = f"{job.name} was stopped at {stop.returned_s:.3f}"
+            if (view.group.name, job.name) in dead and not had_ended:
+                yield f"{said}, and is a dead letter"
+            for call in calls:
+                if call.has_committed and call.end_s > stop.returned_s:
+                    yield f"{said}, and committed after {call.end_s:.3f}"
+                is_retried = was_dead and view.history.periods_of("retry_letters")
+                if _starts_after(view, call, stop) and not is_retried:
+                    yield f"{said}, and started at {call.start_s:.3f}"
+
+
+def _starts_after(view, call, stop):
+    """An event can be on its way to a frozen process, or from one that pulls for its client."""
+    delays = widened(call.life.stalls, _SPREAD_S)
+    delays += view.around.unsettled if call.life.plan.kind in OVER_HTTP else []
+    is_delayed = overlap(delays, stop.called_s, stop.returned_s)
+    return call.start_s > stop.returned_s + view.around.transit_s and not is_delayed
+
+
+def only_stopped_handlers_are_told(view):
+    for call in (one for one in view.calls if one.told_s < inf):
+        changes = view.around.ledger.possible_changes(call.job, call.told_s, "cancel")
+        if not any(one.stops for one in changes):
+            yield f"{call.job.name} was told to stop at {call.told_s:.3f}, and nobody had asked"
 
 
 def revocations_hold(view):
@@ -294,6 +335,8 @@ RULES = (
     no_needless_repeat,
     transactions_commit_once,
     cancels_hold,
+    stops_hold,
+    only_stopped_handlers_are_told,
     revocations_hold,
     pauses_hold,
     key_order,

@@ -10,7 +10,7 @@ from math import inf
 from typing import NamedTuple
 
 from chronosdb.wire import partition_for
-from tests.handlers.consumers import BATCH_S
+from tests.handlers.consumers import BATCH_S, RENEW_S
 from tests.handlers.history import Life
 from tests.handlers.periods import at_least, overlap, union, widened, without
 from tests.handlers.programs import OVER_HTTP, TIMER_S, Job
@@ -279,4 +279,26 @@ def batches_stay_large(view):
                 yield f"{text}, beside {len(waiting)} waiting keys", life.plan.release
 
 
-RULES = (no_idle_capacity, no_overtaking, batches_stay_large)
+def stopped_handlers_are_told(view):
+    """A handler learns of its stop within a second, or an HTTP worker at its next renewal (I36)."""
+    around = view.around
+    for call in view.calls:
+        plan = call.life.plan
+        if plan.release or plan.kind in {"batches", "celery", "fetch"}:
+            continue
+        for stop in around.ledger.stops(call.job):
+            begin_s = max(stop.returned_s, call.start_s)
+            end_s = min(call.told_s, call.end_s, call.start_s + plan.timeout_s)
+            has_no_lease = (
+                view.may_have_lost_lease(call)
+                or overlap(view.rewinds, call.start_s - 1, end_s)
+                or around.ledger.possible_changes(call.job, end_s, "erase")
+            )
+            holes = union([*around.unsettled, *around.splits, *call.life.stalls])
+            waits_s = [b - a for a, b in without(begin_s, end_s, holes)] if begin_s < end_s else []
+            allowed_s = (RENEW_S if plan.kind == "pull" else 1) + 2 * around.transit_s
+            if max(waits_s, default=0) > allowed_s + around.slack_s and not has_no_lease:
+                yield f"{call.job.name} was stopped at {begin_s:.3f}, and not told until {end_s:.3f}"
+
+
+RULES = (no_idle_capacity, no_overtaking, batches_stay_large, stopped_handlers_are_told)

@@ -143,6 +143,7 @@ class ChildConsumer:
                 call = self._running[name, pid].pop(0)
                 call.end_s = time_s
                 call.has_failed = what == "fail"
+                call.told_s = time_s if what == "stopped" else inf
 
     def stop(self):
         if self.life.joined_s == inf:  # It may not handle the signal yet.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from math import inf
 
@@ -12,11 +13,13 @@ from chronosdb.client import ChronosError, Conflict, NotFound
 from tests.handlers.history import Change
 from tests.handlers.periods import overlap
 from tests.handlers.producers import NotSent
+from tests.handlers.programs import WIND_UP_S
 from tests.handlers.steps.audit import listed
 
 STEPS = (
     "cancel",
     "cancel_key",
+    "stop",
     "erase",
     "reschedule",
     "undo_cancel",
@@ -36,9 +39,9 @@ def _acked(world, span, job):
     return publish
 
 
-async def _change(world, kind, target, call):
+async def _change(world, kind, target, call, *, stops=False):
     """Make one attempt at a change, and log it. One that has failed may still take effect."""
-    change = Change(kind, target, trio.current_time())
+    change = Change(kind, target, trio.current_time(), stops=stops)
     world.history.changes.append(change)
     try:
         result = await call()
@@ -62,6 +65,23 @@ async def cancel(world, span, job):
 async def cancel_key(world, _span, key):
     topic = world.program.topic
     await _change(world, "cancel", key, lambda: world.db.cancel_where(topic, key=key, queued=True))
+
+
+async def stop(world, span, job, by_key):
+    """Stop a job, or all of its key. The step lasts while their handlers wind up."""
+    if not (publish := _acked(world, span, job)):
+        return
+    topic = world.program.topic_of(job)
+    if by_key and not job.is_side:
+        target, call = job.key, partial(world.db.cancel_where, topic)
+    else:
+        target, call = job, partial(world.db.cancel, topic, publish.message_id)
+    await _change(world, "cancel", target, partial(call, key=job.key, running=True), stops=True)
+    world.enter(span, "requested")
+    running = [one for one in world.history.calls if target in {one.job, one.job.key}]
+    with trio.move_on_after(WIND_UP_S + 2):
+        while any(one.end_s == inf for one in running):  # noqa: ASYNC110 - a call has no event
+            await trio.sleep(0.25)
 
 
 async def erase(world, _span, key):

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 import click
 
-from chronosdb.client import Client, GroupEvent
+from chronosdb.client import Client, GroupEvent, Seams
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.outcomes import outcome_as_json, summary
 from chronosdb.client.cli.output import counted
+from chronosdb.client.cli.values import format_age
 from chronosdb.wire.choices import ActiveState
 
 
@@ -20,11 +23,26 @@ from chronosdb.wire.choices import ActiveState
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
 @pass_app
 def events(app: App, topic: str, name: str, state: ActiveState | None, limit: int | None) -> None:
-    """List the events that a group is running or will retry."""
+    """List the events that a group is running or will retry.
+
+    Running jobs come first, the longest first. Events that only wait in a worker's buffer are not
+    running. With --json and no --state, the order is that of delivery.
+    """
+
+    async def listed(db: Client) -> AsyncIterator[GroupEvent]:
+        is_sorted = state == "running" or not (state or app.json)
+        if is_sorted:
+            running = [one async for one in db.group_events(topic, name, state="running")]
+            # A job whose start is unknown has run since before a split.
+            for one in sorted(running, key=lambda one: one.outcome.started_ts or 0):
+                yield one
+        if state != "running":
+            async for one in db.group_events(topic, name, state="retrying" if is_sorted else state):
+                yield one
 
     async def show(db: Client) -> int:
         shown = 0
-        async for one in db.group_events(topic, name, state=state):
+        async for one in listed(db):
             _show(app, topic, one)
             shown += 1
             if shown == limit:
@@ -65,4 +83,6 @@ def _show(app: App, topic: str, one: GroupEvent) -> None:
         app.output.json(event_as_json(topic, one.event) | details)
         return
     reason = "".join(f"; last failure: {failure.reason}" for failure in one.outcome.failures)
-    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{reason}"])
+    started_ts = one.outcome.started_ts
+    age = "" if started_ts is None else f" ({format_age(max(0, Seams().now_ms() - started_ts))})"
+    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{age}{reason}"])

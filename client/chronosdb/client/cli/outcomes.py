@@ -23,6 +23,11 @@ def summary(outcome: GroupOutcome) -> str:
     if outcome.worker is not None:
         where = "on" if outcome.state == "running" else "in the buffer of"
         parts.append(f"{where} {_worker(outcome.worker)}")
+    if outcome.started_ts is not None:
+        parts.append(f"since {format_time(outcome.started_ts)}")
+    if outcome.stop_ts is not None:
+        request = f"stop requested {format_time(outcome.stop_ts)} by {outcome.stopped_by}"
+        parts.append(request + (", but the handler finished first" * (outcome.state == "acked")))
     if outcome.letter_id is not None:
         state = "" if outcome.letter_state is None else f" ({outcome.letter_state})"
         parts.append(f"letter {outcome.letter_id}{state}")

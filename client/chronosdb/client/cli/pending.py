@@ -130,6 +130,7 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
     "--queued", is_flag=True, help="Also withdraw due events that no handler has started."
 )
 @click.option("--retries", is_flag=True, help="Like --queued, and also stop retries that wait.")
+@click.option("--running", is_flag=True, help="Like --retries, and also stop running jobs.")
 @yes_option
 @pass_app
 def cancel(
@@ -144,6 +145,7 @@ def cancel(
     dry_run: bool,
     queued: bool,
     retries: bool,
+    running: bool,
     yes: bool,
 ) -> None:
     """Cancel pending events of TOPIC.
@@ -154,9 +156,11 @@ def cancel(
     With --queued, a due event is withdrawn from each group that has not started it. If another
     group has, the outcome is "partly cancelled", and the exit code is that of a conflict.
     With --retries, an event whose retry was stopped is "partly cancelled" too, because it has run,
-    but the command succeeds.
+    but the command succeeds. So is one that --running stops. The command does not wait until its
+    handlers have ended.
     """
-    reach: dict[str, Any] = {"queued": queued, "retries": retries}
+    retries |= running
+    reach: dict[str, Any] = {"queued": queued, "retries": retries, "running": running}
     if message_id is not None:
         if start_ms is not None or end_ms is not None or everything or dry_run:
             raise click.UsageError(
@@ -182,9 +186,9 @@ def cancel(
             )
         )
         kinds = "pending or queued" if queued else "pending"
-        events = counted(
-            found, "pending, queued or retrying event" if retries else f"{kinds} event"
-        )
+        kinds = "pending, queued or retrying" if retries else kinds
+        kinds = "pending, queued, retrying or running" if running else kinds
+        events = counted(found, f"{kinds} event")
         confirm(f'Cancel {events} of topic "{topic}"?', yes=found <= 1)
     period = CancelPeriod()
     number = None

@@ -265,13 +265,14 @@ class Attachment:
             )
         )
 
-    def report_buffered(self, serial: int, runs: list[Run]) -> None:
-        """Answer `Inquire` with the events that are still buffered.
+    def report_buffered(self, serial: int, runs: list[Run], running: list[tuple[int, int]]) -> None:
+        """Answer `Inquire` with the events that are still buffered, and the others' running times.
 
         At most `MAX_RUNS` ranges fit in the message. The node treats any others as started.
         """
         packed = encode_runs(runs[:MAX_RUNS])
-        self.connection.send_one_way(lambda: m.Buffered(self.subscription, serial, packed))
+        times = encode_runs(running).tobytes()
+        self.connection.send_one_way(lambda: m.Buffered(self.subscription, serial, packed, times))
 
     def report_leases(
         self, request: m.AskLeases, running: list[list[int]], finished: list[Run]

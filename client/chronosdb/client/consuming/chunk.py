@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from chronosdb.client.consuming.attachment import Attachment, Source
@@ -23,6 +24,7 @@ EXPIRED: Final = 2
 #: and an ISOLATED one must also run alone. See `DeliverSuspects`.
 CLAIMED: Final = 1
 ISOLATED: Final = 2
+_NONE: Final = frozenset[int]()
 
 
 class Chunk:
@@ -55,7 +57,9 @@ class Chunk:
         "sent_ms",
         "since_ms",
         "source",
+        "started_s",
         "starts",
+        "stopping",
         "suspicion",
         "uncounted_s",
     )
@@ -116,6 +120,10 @@ class Chunk:
         #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
         #: block must not ack them.
         self.aborted: frozenset[int] = frozenset()
+        #: The events whose stop was requested. Each joins `aborted` once its handler learns of that.
+        self.stopping: frozenset[int] = _NONE
+        #: When events started, by the index of the first of each batch. Other threads may add to it.
+        self.started_s: dict[int, float] = {}
 
     def narrowed(self, start: int, stop: int) -> Chunk:
         """Drop all events but those at indices [start, stop), and return this chunk.
@@ -159,6 +167,13 @@ class Chunk:
     def unstarted(self) -> list[int]:
         """Return the indices of the reserved events that still have their leases."""
         return [index for index in sorted(self.reserved) if self.marks[index] == OPEN]
+
+    def running_since(self) -> Iterator[tuple[float, int]]:
+        """Yield the start time and the position of each event that the application works on."""
+        firsts = sorted(self.started_s)
+        for index in self.held():
+            if index not in self.reserved and (at := bisect_right(firsts, index)):
+                yield self.started_s[firsts[at - 1]], self.positions[index]
 
     def waits_for_slot(self) -> bool:
         """Tell whether the application has yet to get to a movable event, even one that has moved."""

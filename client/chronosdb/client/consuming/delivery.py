@@ -17,7 +17,7 @@ from chronosdb.client.transaction import TransactionBlock
 from chronosdb.common.arguments import span_ms
 from chronosdb.wire.errors import ChronosError, LeaseLost
 from chronosdb.wire.event import Duration
-from chronosdb.wire.limits import MAX_EXTEND_MS
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS
 from chronosdb.wire.messages import ReleaseCause
 
 
@@ -59,6 +59,9 @@ class Settler(Protocol):
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend an event's ack deadline; raise LeaseLost if this consumer no longer holds it."""
+
+    async def await_stops(self) -> None:
+        """Wait until a stop is next requested for any of the subscription's events."""
 
     def transact(self, slices: Sequence[Slice]) -> TransactionBlock:
         """Start a transaction that acknowledges deliveries."""
@@ -119,6 +122,36 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """Whether this delivery was acked, nacked, released or dead-lettered."""
         return self._chunk.marks[self._index] == SETTLED
 
+    @property
+    def stop_requested(self) -> bool:
+        """Whether `cancel(running=True)` has asked this attempt to stop. Thread-safe.
+
+        Once this has been true, a handler that returns, or a `with` block that ends, counts as
+        stopped, and does not ack the event.
+        """
+        if not self._is_stopping:
+            return False
+        self._chunk.aborted |= {self._index}
+        return True
+
+    @property
+    def _is_stopping(self) -> bool:
+        """Whether a stop was requested. Asking this does not count as the handler's learning it."""
+        return self._index in self._chunk.stopping
+
+    @property
+    def _has_stopped(self) -> bool:
+        """Whether the handler has learnt of a request to stop."""
+        return self._is_stopping and self._index in self._chunk.aborted
+
+    async def wait_for_stop(self, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109
+        """Wait until `stop_requested` is true, or for `timeout` seconds. Return its value."""
+        wait_s = None if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
+        with anyio.move_on_after(wait_s):
+            while not self._is_stopping:
+                await self._settler.await_stops()
+        return self.stop_requested
+
     async def start(self, *, ack: bool = False) -> bool:
         """Begin the work on an event from `poll(reserve=True)`, and return whether to go on.
 
@@ -155,6 +188,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             return False
         if is_reserved and chunk.starts and not chunk.starts.try_start(chunk.number + index):
             return False
+        if is_reserved and chunk.starts:
+            chunk.started_s[index] = chunk.starts.now_s()
         chunk.reserved.discard(index)
         # The event loop may be giving up the reserved events just now, in `Inbox._give_up`. Only
         # the loop can tell whether this one was among them, so let the caller ask there.

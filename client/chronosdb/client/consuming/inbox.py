@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import heapq
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -10,7 +11,7 @@ from contextlib import suppress
 import anyio
 
 from chronosdb.client.consuming.activity import ActivityTracker
-from chronosdb.client.consuming.attachment import Attachment
+from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
@@ -84,6 +85,8 @@ class Inbox:
         #: The chunks with movable events that have moved, which the application may not know yet.
         self._moved: set[Chunk] = set()
         self.refusals = Refusals()
+        #: Fires when the stop of some events has been requested.
+        self.stop_requested = Signal()
         #: Called when credits became free without an action of the application, to grant them
         #: again.
         self.on_freed: Callable[[], None] = lambda: None
@@ -221,6 +224,20 @@ class Inbox:
                 for index in (*chunk.unstarted(), *range(chunk.handed, chunk.end))
             ]
         )
+
+    def running(self, partition: int, now_s: float, limit: int) -> list[tuple[int, int]]:
+        """Return the positions of a partition's oldest started events, each with its time in ms."""
+        own = (chunk for chunk in self.leases if chunk.partition == partition)
+        oldest = heapq.nsmallest(limit, (one for chunk in own for one in chunk.running_since()))
+        return [(position, max(0, round(1000 * (now_s - at_s)))) for at_s, position in oldest]
+
+    def stop(self, source: Source, runs: Iterable[Run]) -> None:
+        """Tell the handlers of some events to stop. The node has taken back those that waited."""
+        wanted = {position for run in runs for position in range(*run)}
+        for chunk in self.leases:
+            if chunk.source == source:
+                chunk.stopping |= {i for i in range(chunk.end) if chunk.positions[i] in wanted}
+        self.stop_requested.fire()
 
     def release_moved(self, is_current: Callable[[Chunk], bool]) -> None:
         """Release the buffered chunks for which `is_current` is false.
@@ -390,6 +407,7 @@ class Inbox:
         """Take the events of the first buffered batch out of the buffer, up to index `stop`."""
         self.credits.hand_out(chunk.account, stop - chunk.handed)
         self.leases.hand_out(chunk, now_s)
+        chunk.started_s[chunk.handed] = now_s
         chunk.handed = stop
         if stop == chunk.end:
             self._chunks.popleft()

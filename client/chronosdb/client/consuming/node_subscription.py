@@ -9,9 +9,10 @@ from typing import Final
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 
-from chronosdb.client.consuming.attachment import Attachment, SubscriptionOptions
+from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, Source, SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.resuming import Resumer
+from chronosdb.client.consuming.runs import decode_runs
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Push
@@ -177,6 +178,9 @@ class NodeSubscription:
                 starts.note_delivery(age_s)
         elif isinstance(message, m.TakenBack):
             self._drop_taken_back(attachment, message.first)
+        elif isinstance(message, m.Inquire) and message.stop:
+            source = Source(message.partition, message.since_ms)
+            self._inbox.stop(source, decode_runs(memoryview(message.stop)))
         elif isinstance(message, m.Inquire):
             self._answer(attachment, message)
         elif isinstance(message, m.Reclaim):
@@ -237,7 +241,9 @@ class NodeSubscription:
             self._inbox.maybe_idle.set()
             self.return_credits()
         buffered = self._inbox.unstarted(self.account, inquiry.partition)
-        attachment.report_buffered(inquiry.serial, buffered)
+        now_s = attachment.connection.received_s
+        running = [] if inquiry.release else self._inbox.running(inquiry.partition, now_s, MAX_RUNS)
+        attachment.report_buffered(inquiry.serial, buffered, running)
 
     async def _is_lagging(self, error: ChronosError) -> bool:
         """Tell whether a NotFound only means that this node has not yet heard of the topic."""

@@ -229,6 +229,7 @@ class Subscription:
             self._inbox.announcing.fire()
             with anyio.move_on_after(_ANNOUNCE_S):
                 await self._inbox.changed()
+        chunk.started_s[index] = anyio.current_time()
         chunk.reserved.discard(index)
         return bool(await self._claim([event], deadline_s))
 
@@ -274,7 +275,7 @@ class Subscription:
     def ack_soon(self, event: Slice) -> None:
         """Acknowledge one event in the background; see `Delivery.ack_nowait`."""
         if event.start in event.chunk.aborted:
-            self.nack_soon((event,), _ABORTED)
+            self._abort(event)
             return
         position = event.chunk.positions[event.start]
         self._membership.acks.add(event.chunk.source, (position, position + 1))
@@ -283,7 +284,7 @@ class Subscription:
     async def finish(self, event: Slice) -> None:
         """Acknowledge one event. If no node confirms it in time, keep trying in the background."""
         if event.start in event.chunk.aborted:
-            self.nack_soon((event,), _ABORTED)
+            self._abort(event)
             return
         try:
             await self.ack((event,))
@@ -291,6 +292,17 @@ class Subscription:
             if not error.retryable or self._inbox.ended:
                 raise
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
+
+    def _abort(self, event: Slice) -> None:
+        """End a delivery whose work was cut short. Being stopped is not a failure."""
+        if event.start in event.chunk.stopping:
+            self.release(event, "stopped")
+        else:
+            self.nack_soon((event,), _ABORTED)
+
+    async def await_stops(self) -> None:
+        """Wait until a stop is next requested for any event; see `Delivery.wait_for_stop`."""
+        await self._inbox.stop_requested.wait()
 
     def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""

@@ -101,6 +101,15 @@ class SyncDelivery:
         """Whether this delivery was acked, nacked, released or dead-lettered."""
         return self._delivery.settled
 
+    @property
+    def stop_requested(self) -> bool:
+        """Whether this attempt was asked to stop; see `Delivery.stop_requested`."""
+        return self._delivery.stop_requested
+
+    def wait_for_stop(self, timeout: Duration | None = None) -> bool:
+        """Wait until `stop_requested` is true, or for `timeout` seconds. Return its value."""
+        return self._bridge.call(partial(self._delivery.wait_for_stop, timeout))
+
     def json(self) -> Any:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""
         return self._delivery.json()

@@ -15,6 +15,7 @@ from anyio.lowlevel import checkpoint_if_cancelled, current_token
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
+from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.contexts import run_in, start_in
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
@@ -41,7 +42,7 @@ class WorkerStuck(RuntimeError):
 class Consumer:
     """Calls one handler for each of its events, and settles each event by the call's outcome.
 
-    `serve` runs in as many tasks as the handler's concurrency, and `enforce_timeouts` in one more.
+    `serve` runs in as many tasks as the handler's concurrency, and the two `enforce` methods in one each.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class Consumer:
         return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
-        """Handle events in one slot, and return after a call has exceeded its timeout.
+        """Handle events in one slot, and return after a call was stopped or has exceeded its timeout.
 
         Raises StopAsyncIteration when the events end. If the task is cancelled, its unsettled event
         is released, which does not count as a failure.
@@ -170,13 +171,14 @@ class Consumer:
                     if slot.expired:
                         break
                     if self._on_call is not None:
-                        context.run(self._report, event, started_s, _outcome(error))
+                        context.run(self._report, event, started_s, _outcome(event, error))
                     if error is not None:
                         await run_in(context, self._fail(event, error))
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
-            timed_out = slot.timed_out or slot.scope.cancelled_caught
-            context.run(self._report, event, started_s, "timeout" if timed_out else _outcome(error))
+            timed_out = not slot.is_stopped and (slot.timed_out or slot.scope.cancelled_caught)
+            outcome = "timeout" if timed_out else _outcome(event, error)
+            context.run(self._report, event, started_s, outcome)
             if timed_out and self._handler.strict_concurrency and slot.thread is not None:
                 await self._keep_lease(event, slot.thread)
             if timed_out or error is not None:
@@ -202,9 +204,20 @@ class Consumer:
                     slot.expire(now_s)
             await anyio.sleep_until(next_s)
 
+    async def enforce_stops(self, events: Subscription) -> None:
+        """Cancel the calls of an `async def` handler whose events are to stop. Runs until cancelled."""
+        while True:
+            await events.await_stops()
+            for slot in self._running:
+                slot.stop_if_requested()
+
     async def _call(self, slot: Slot, event: Delivery, now_s: float) -> None:
         """Call the handler and ack the event, or leave the handler's exception in the slot."""
+        if event._chunk.stopping and event.stop_requested:  # noqa: SLF001 - cheaper than the property
+            event.release()  # The request came while the event waited for its claim or its rate.
+            return
         event.keep_alive()
+        slot.event = event
         self._running[slot] = now_s + self._handler.timeout_s
         if self._on_start is not None:
             self._on_start()
@@ -220,6 +233,7 @@ class Consumer:
             slot.failure = error
         finally:
             del self._running[slot]
+            slot.event = None
         if slot.failure is None and not event.settled and not slot.timed_out:
             event.ack_nowait()
 
@@ -296,8 +310,10 @@ def _is_interruption(error: BaseException) -> bool:
     return (task := asyncio.current_task()) is None or task.cancelling() > 0
 
 
-def _outcome(error: BaseException | None) -> Outcome:
+def _outcome(event: Delivery, error: BaseException | None) -> Outcome:
     """Classify the exception of a call, or its absence, for a `CallReport`."""
+    if event._has_stopped:  # noqa: SLF001 - not public
+        return "stopped"
     match [] if error is None else list(leaf_exceptions(error)):
         case []:
             return "ok"

@@ -47,7 +47,7 @@ class Job:
     handler: str
 
 
-Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject"]
+Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject", "stopped"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,12 +55,21 @@ class Slot:
         #: The scopes around the handler itself, inside any async middleware. The middleware sees
         #: their cancellation as a TimeoutError.
         self._inner: set[anyio.CancelScope] = set()
-        #: `expired`: the call's deadline has passed. `timed_out`: the handler was interrupted or
+        #: `expired`: the call is over its deadline, or stopped. `timed_out`: the handler was interrupted or
         #: refused for that reason, inside async middleware.
         self.expired = self.timed_out = False
         self._trace: TracebackType | None = None
         #: The exception of the latest call.
         self.failure: BaseException | None = None
+        #: The event of the running call, and whether a stop has cancelled that call.
+        self.event: Delivery | None = None
+        self.is_stopped = False
+
+    def stop_if_requested(self) -> None:
+        """Cancel the running call if its event is to stop. A `def` handler must ask for itself."""
+        if self.thread is None and not self.expired and self.event and self.event.stop_requested:
+            self.expired = self.is_stopped = True
+            self.scope.cancel()
 
     def expire(self, now_s: float) -> None:
         """Interrupt the running call, which has exceeded its timeout.
@@ -102,5 +111,7 @@ class Slot:
                     raise
                 finally:
                     self._inner.remove(scope)
+        if self.is_stopped:
+            await anyio.sleep_forever()  # Raises the cancellation.
         self.timed_out = True
         raise self.error()

@@ -181,6 +181,7 @@ class Supervisor:
                 )
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
+                timers.start_soon(consumer.enforce_stops, subscription)
                 for _ in range(handler.concurrency):
                     tasks.start_soon(self._serve, consumer, events, lane)
 

@@ -7,5 +7,6 @@ TASKS = {"default": {"BACKEND": "chronosdb.contrib.django.ChronosBackend"}}
 from __future__ import annotations
 
 from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.current import current_event
 
-__all__ = ["ChronosBackend"]
+__all__ = ["ChronosBackend", "current_event"]

@@ -16,6 +16,7 @@ from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLa
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.contrib.django import records, spans
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
+from chronosdb.contrib.django.current import RUNNING
 from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.recurring import DECLARED_BY
 from chronosdb.contrib.django.topics import GROUP, occurrence_id
@@ -127,12 +128,15 @@ class Runner:
         context = [framework.base.TaskContext(task_result=result)] if task.takes_context else []
         spans.describe(task.module_path)
         has_returned = False
+        RUNNING.set(event)
         try:
             framework.signals.task_started.send(sender, task_result=result)
             # Copies, because the task may change its arguments, and the result keeps them.
             args, kwargs = framework.normalize_json([result.args, result.kwargs])
             value = task.call(*context, *args, **kwargs)
             has_returned = True
+            if event._delivery._has_stopped:  # noqa: SLF001 - not public
+                raise TaskAbandoned("the task was stopped")  # noqa: TRY301 - it fails the result
             value = framework.normalize_json(value)
             records.update(
                 result, status="SUCCESSFUL", finished_at=timezone.now(), _return_value=value
@@ -154,10 +158,10 @@ class Runner:
     def _retry_delay_s(self, result: Any, event: SyncDelivery) -> float | None:
         """Return the seconds until the next attempt.
 
-        Return None if the task has used all its attempts, or would expire before the next one.
+        Return None if the task has used all its attempts, is stopped, or would expire first.
         """
         config = self._backend.config
-        if len(result.errors) >= config.max_attempts:
+        if len(result.errors) >= config.max_attempts or event.stop_requested:
             return None
         delay_s = config.retry_delay_s(len(result.errors), Seams().unit())
         retry_ms = Seams().now_ms() + delay_s * 1000
@@ -240,6 +244,9 @@ class Runner:
         If that fails, as it does after a reconnect, save the result alone. The next delivery then
         finds it and runs nothing.
         """
+        if event._delivery._is_stopping:  # noqa: SLF001 - a task that has not asked is still acked
+            self._save_patiently(result_id, payload)
+            return
         try:
             with event.transaction() as tx:
                 tx.publish(self._topics.results, payload, message_id=result_id, replace=True)

@@ -281,19 +281,26 @@ class Reclaim(Message, frozen=True, array_like=True, tag=125):
     partition: PartitionId
 
 
-class Inquire(Message, frozen=True, array_like=True, tag=339):
-    """Ask a client which events of a partition it has not started, or to `release` them all."""
+class Inquire(Message, frozen=True, array_like=True, omit_defaults=True, tag=339):
+    """Ask a client which events of a partition it has not started, or to `release` them all.
+
+    With `stop`, which is like `runs` in `Ack`, the client instead tells the handlers of those events
+    to stop, and need not answer. Clients before 0.7.0 ignore the last two fields.
+    """
 
     subscription: SubscriptionId
     partition: PartitionId
     serial: Count
     release: bool
+    stop: bytes = b""
+    since_ms: Millis = 0
 
 
-class Buffered(Message, frozen=True, array_like=True, tag=340):
+class Buffered(Message, frozen=True, array_like=True, omit_defaults=True, tag=340):
     """The answer to `Inquire`: the buffered events, with `runs` as in `Ack`.
 
-    It is sent after any `Release` that the inquiry has caused.
+    It is sent after any `Release` that the inquiry has caused. `running` holds i64 (position, ms)
+    pairs, which say for how long the oldest of the started events have run.
     """
 
     sender = "client"
@@ -303,6 +310,7 @@ class Buffered(Message, frozen=True, array_like=True, tag=340):
     subscription: SubscriptionId
     serial: Count
     runs: memoryview
+    running: bytes = b""
 
 
 class AskLeases(Message, frozen=True, array_like=True, tag=490):

@@ -17,6 +17,7 @@ from chronosdb.wire.messages.base import (
     Name,
     PartitionRequest,
 )
+from chronosdb.wire.messages.consuming import Label
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.events import GetReply
 from chronosdb.wire.messages.pending import CancelId, Changed, PageRows
@@ -62,6 +63,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
 
     Attributes:
         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
+            "stopped" if `cancel(running=True)` has ended an attempt;
             "skipped" if the group began after the event; "finished" if a version before 0.3.0
             settled it, which kept no reason.
         attempt: The running attempt, or the next one of a retry; otherwise 0.
@@ -73,6 +75,10 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         paused: Whether the group is paused, so that it starts no attempt.
         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
         held_by: What else keeps the group from being sent it now, such as "limit" or "split".
+        started_ts: When the running attempt began, in epoch ms; None if that is not known.
+        stop_ts: When a stop of its running attempt was requested. The state is "running" until
+            the handler has ended, and then "stopped", or "acked" if the handler finished first.
+        stopped_by: The user who requested that stop.
     """
 
     group: str
@@ -86,6 +92,9 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     paused: bool = False
     key_limited: bool = False
     held_by: str | None = None
+    started_ts: int | None = None
+    stop_ts: int | None = None
+    stopped_by: str | None = None
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):
@@ -178,6 +187,16 @@ class WithdrawRetries(Withdraw, frozen=True, array_like=True, tag=343):
     feature = "stopping retries"
 
 
+class WithdrawRunning(WithdrawRetries, frozen=True, array_like=True, tag=640):
+    """Do what `WithdrawRetries` does, and also stop the event's running attempts."""
+
+    level = 6
+    feature = "stopping running jobs"
+
+    #: The node that takes the request replaces this with the name of its session's user.
+    user: Label = ""
+
+
 class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
     """The number of events cancelled or withdrawn, and the cursor to continue from (None if done)."""
 
@@ -208,3 +227,13 @@ class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344)
 
     level = 3
     feature = "stopping retries"
+
+
+class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, tag=641):
+    """Do what `WithdrawRetriesWhere` does, and also stop the matching events' running attempts."""
+
+    level = 6
+    feature = "stopping running jobs"
+
+    #: As in `WithdrawRunning`.
+    user: Label = ""

@@ -24,6 +24,7 @@ interface Host {
 
 /** The weight of the latest call in the mean duration. */
 const SMOOTHING = 0.2;
+const INTERRUPTED: Verdict = { release: { started: true } };
 
 export class Calls {
   /** The recent mean duration of a call; undefined before the first one ends. */
@@ -75,7 +76,7 @@ export class Calls {
   interrupt(): void {
     for (const [lease, call] of this.#calls) {
       const reason = new ChronosError("closed", "the worker's grace period ended during the call");
-      this.#end(lease, call, { release: { started: true } }, reason);
+      this.#end(lease, call, INTERRUPTED, reason);
     }
   }
 
@@ -93,18 +94,23 @@ export class Calls {
     const { controller } = call;
     const { handler, report } = this.#host;
     const startedAt = performance.now();
+    const use = { hasSignal: false };
     try {
       const result: unknown = await handler(lease.event, {
         get signal() {
+          use.hasSignal = true;
           return controller.signal; // Node creates it on first use, which is slow.
         },
       });
       if (result instanceof RetryLater || result instanceof Reject) throw result;
-      if (!call.isSettled) this.#host.settle(lease, "ack");
+      // A handler that has never looked at its signal has done all its work.
+      const isStopped = lease.isStopping && use.hasSignal;
+      if (!call.isSettled) this.#host.settle(lease, isStopped ? INTERRUPTED : "ack");
     } catch (error) {
       const isIntended = error instanceof RetryLater || error instanceof Reject;
       if (!isIntended && !isAbort(error, controller.signal)) report(error, lease.event);
-      if (!call.isSettled) this.#host.settle(lease, { nack: nackFor(error) });
+      const isStopped = lease.isStopping && isAbort(error, controller.signal);
+      if (!call.isSettled) this.#host.settle(lease, isStopped ? INTERRUPTED : { nack: nackFor(error) });
     } finally {
       clearTimeout(call.timer);
       this.#calls.delete(lease);

@@ -136,13 +136,15 @@ export class Group {
 
   /**
    * Make one attempt to extend leases. If it takes over `patienceMs`, later requests go to the next
-   * node.
+   * node. Return the receipts of the jobs that are to stop.
    */
-  async extend(receipts: string[], ms: number, patienceMs: number): Promise<void> {
+  async extend(receipts: string[], ms: number, patienceMs: number): Promise<string[]> {
     const body = { receipts, lease: `${ms}ms`, worker: this.#worker };
     const request = { ...this.#common, body, dedicated: true, patienceMs };
     const timeoutMs = Math.min(ATTEMPT_MS, ms);
-    await this.#api.once("POST /topics/{topic}/groups/{group}/extend", request, timeoutMs);
+    const route = "POST /topics/{topic}/groups/{group}/extend";
+    const answer: Schemas["Stopping"] | undefined = await this.#api.once(route, request, timeoutMs);
+    return (answer as Partial<typeof answer> | undefined)?.stop ?? [];
   }
 
   settle(receipts: string[], verdict: Verdict): Promise<undefined> {

@@ -25,6 +25,8 @@ export interface Lease {
    * Until this time, the call goes on even if the lease has run out, because no node was serving.
    */
   excusedUntil?: number;
+  /** Whether its job is to stop. */
+  isStopping?: boolean;
 }
 
 export const ALONE = 2;
@@ -34,9 +36,12 @@ const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
 /**
  * The longest time between renewals. A new leader withholds an event only for its `lease_grace`,
- * and a renewal must arrive in that time to keep the lease.
+ * and a renewal must arrive in that time to keep the lease. Its response also tells of a stop,
+ * which must reach the handler within a second.
  */
-const RENEWAL_MS_MAX = 1500;
+const RENEWAL_MS_MAX = 600;
+/** After a renewal has taken this long, the next one goes to another node. */
+const PATIENCE_MS_MAX = 750;
 /** A delivery that is older than this when it is read is claimed before it starts. */
 const STALE_MS = 1000;
 /** A shorter suspend of the machine is ignored. */
@@ -45,13 +50,15 @@ const SUSPEND_MS = 250;
 export class Leases {
   readonly #group: Group;
   readonly #onLost: (lease: Lease, error: ChronosError) => void;
+  readonly #onStop: (lease: Lease) => void;
   readonly #held = new Map<string, Lease>();
   /** The leases whose ack or nack no node has confirmed yet, by receipt. */
   readonly #finished = new Map<string, Lease>();
   #timer: NodeJS.Timeout | undefined;
   #tickMs = Infinity;
 
-  constructor(group: Group, onLost: (lease: Lease, error: ChronosError) => void) {
+  constructor(group: Group, onLost: (lease: Lease, error: ChronosError) => void, onStop: (lease: Lease) => void) {
+    this.#onStop = onStop;
     this.#group = group;
     this.#onLost = onLost;
   }
@@ -174,10 +181,11 @@ export class Leases {
     const sentAt = performance.now();
     for (const lease of leases) lease.renewAt = sentAt + Math.min(ms / 5, RENEWAL_MS_MAX);
     let lost = new Set<string>();
+    let stopping: string[];
     let why =
       "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
     try {
-      await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, RENEWAL_MS_MAX / 2));
+      stopping = await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, PATIENCE_MS_MAX));
     } catch (error) {
       if (isRetryable(error)) {
         const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
@@ -193,6 +201,12 @@ export class Leases {
       }
       lost = new Set(lostReceipts(error) ?? sent.keys());
       if (!lostReceipts(error)) why = `its renewal was refused: ${String(error)}`;
+      stopping = (error instanceof ChronosError && (error.details.stop as string[])) || [];
+    }
+    for (const lease of stopping.map((receipt) => sent.get(receipt))) {
+      if (!lease || lease.isStopping) continue;
+      lease.isStopping = true;
+      this.#onStop(lease);
     }
     for (const [receipt, lease] of sent) {
       if (receipt !== lease.receipt) continue;

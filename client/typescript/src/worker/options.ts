@@ -3,7 +3,10 @@ import { invalid } from "../errors.js";
 import type { Delivery } from "../events.js";
 import { checkFields, integer, shown, time, timerMs, type Duration, type Time } from "../values.js";
 
-/** `signal` is aborted at the timeout, when the lease is lost, and at the end of the grace period. */
+/**
+ * `signal` is aborted at the timeout, when the job is stopped or its lease is lost, and at the end
+ * of the grace period.
+ */
 export type Handler<T = unknown> = (
   event: Delivery<T>,
   context: { signal: AbortSignal },

@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from typing import Final
 
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.members import Need
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.sched import Run, RunSet, Stage
 
 _CONCURRENT_INQUIRIES: Final = 1024
+_NOTHING: Final = Holdings(RunSet(), {})
 
 
 class Holders:
@@ -26,7 +27,7 @@ class Holders:
         self._leader = leader
         self._members: dict[str, dict[int, Subscription]] = {}
         #: The members to ask, with their answers.
-        self._buffered: dict[Subscription, RunSet] = {}
+        self._answers: dict[Subscription, Holdings] = {}
 
     def member(self, group: str, member_id: int) -> Subscription | None:
         """Return a group's member, unless it has left."""
@@ -37,13 +38,20 @@ class Holders:
 
     def add(self, group: str, positions: RunSet, *, first_attempts: bool = False) -> bool:
         """Note the members that may have some of a group's events in a buffer; tell if any has."""
-        members = {one: RunSet() for one, _ in self._leases(group, positions, first_attempts)}
-        self._buffered |= members
+        members = {one: _NOTHING for one, _ in self._leases(group, positions, first_attempts)}
+        self._answers |= members
         return bool(members)
+
+    def add_all(self, group: str, positions: RunSet) -> None:
+        """Note the members that hold some of a group's events, started or not."""
+        queue = self._leader.deliveries.queue(group)
+        for *_, lease in (one for run in positions for one in queue.leases(*run)) if queue else ():
+            if (member := self.member(group, lease.member)) is not None:
+                self._answers[member] = _NOTHING
 
     async def take_back(self) -> None:
         """Have the noted members return their unstarted events, and wait until they have."""
-        for member in self._buffered:
+        for member in self._answers:
             held = self._leader.deliveries.in_flight(member.group, member)
             member.take_back(self._leader.id.partition, held, Need.ALL)
         await self.inquire()
@@ -52,19 +60,23 @@ class Holders:
         """Ask the noted members for the contents of their buffers."""
 
         async def ask(member: Subscription) -> None:
-            self._buffered[member] = await member.inquire(self._leader.id.partition)
+            self._answers[member] = await member.inquire(self._leader.id.partition)
 
-        await run_each(list(self._buffered), ask, _CONCURRENT_INQUIRIES)
+        await run_each(list(self._answers), ask, _CONCURRENT_INQUIRIES)
 
     def is_buffered(self, member: Subscription, position: int) -> bool:
         """Tell whether a member has answered that an event waits in its buffer."""
-        return position in self._buffered.get(member, ())
+        return position in self._answers.get(member, _NOTHING).buffered
+
+    def running_ms(self, member: Subscription, position: int) -> int | None:
+        """Return for how long an event has run, if its member has said so."""
+        return self._answers.get(member, _NOTHING).running_ms.get(position)
 
     def unstarted(self, positions: RunSet, *, first_attempts: bool) -> Iterator[tuple[str, Run]]:
         """Yield the groups and ranges of the events that wait in a buffer; see `add`."""
-        for group in dict.fromkeys(member.group for member in self._buffered):
+        for group in dict.fromkeys(member.group for member in self._answers):
             for member, run in self._leases(group, positions, first_attempts):
-                for part in self._buffered.get(member, RunSet()).overlaps(*run):
+                for part in self._answers.get(member, _NOTHING).buffered.overlaps(*run):
                     yield group, part
 
     def _leases(

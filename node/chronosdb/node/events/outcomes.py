@@ -15,7 +15,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
-from chronosdb.sched import FairQueue, Instant, RetryRows
+from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.wal import OutOfRange
 from chronosdb.wire.choices import OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
@@ -51,9 +51,13 @@ def settled_state(
         return "withdrawn"
     if not leader.groups[group].cursor.is_settled(position):
         return None
+    is_stopped = False
     for mark in marks:
-        if not mark.is_failure:
-            return _STATES[mark.tag]
+        is_stopped |= mark.tag == records.STOP_REQUEST
+        if mark.tag in _STATES:
+            return (
+                "stopped" if is_stopped and mark.tag == SettleReason.STOPPED else _STATES[mark.tag]
+            )
     if position < outcomes.start_of(group):
         return "skipped"
     return "acked" if position >= outcomes.known_from else "finished"
@@ -101,9 +105,26 @@ class OutcomeReader:
         marks: Sequence[Mark],
     ) -> GroupOutcome:
         """Return an event's outcome without its failures. The group must exist."""
+        outcome = self._outcome(group, position, key, expires_ms, marks)
+        for stop_ms, user in filter(None, (mark.stop_request for mark in marks)):
+            outcome = replace(
+                outcome, stop_ts=self._leader.times.to_clock(stop_ms), stopped_by=user
+            )
+        return outcome
+
+    def _outcome(
+        self,
+        group: str,
+        position: int,
+        key: bytes | None,
+        expires_ms: int | None,
+        marks: Sequence[Mark],
+    ) -> GroupOutcome:
         leader = self._leader
         queue = self._leader.deliveries.queue(group)
         state = settled_state(leader, group, position, marks)
+        if state is None and position in leader.groups[group].stopping:
+            return self._stopping(group, position)
         if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
             name = letter_id(leader, group, leader.groups[group].since_ms, position)
             return GroupOutcome(group, "dead", letter_id=name.decode())
@@ -151,16 +172,33 @@ class OutcomeReader:
 
         return await self._leader.events.in_thread(read) if newest_first else {}
 
+    def _stopping(self, group: str, position: int) -> GroupOutcome:
+        """Return the outcome of an event that is to stop, and is not settled yet."""
+        outcome = self._unsettled(group, position)
+        queue = self._leader.deliveries.queue(group)
+        if outcome.state == "running":
+            return outcome
+        return GroupOutcome(group, "running" if queue and position in queue.withheld else "stopped")
+
+    def _leased(self, group: str, position: int, lease: Lease) -> GroupOutcome:
+        if (member := self._holders.member(group, lease.member)) is None:
+            return GroupOutcome(group, "running", lease.attempt)
+        worker = member.holder(self._leader.id.partition, position)
+        if not self._holders.is_buffered(member, position):
+            if (running_ms := self._holders.running_ms(member, position)) is None:
+                running_ms = max(0, self._now.monotonic_ms - lease.leased_ms)
+            started_ts = self._now.wall_ms - running_ms
+            return GroupOutcome(
+                group, "running", lease.attempt, worker=worker, started_ts=started_ts
+            )
+        if lease.attempt == 1:
+            return GroupOutcome(group, "waiting", worker=worker)
+        return GroupOutcome(group, "retrying", lease.attempt, self._now.wall_ms, worker)
+
     def _unsettled(self, group: str, position: int) -> GroupOutcome:
         queue = self._leader.deliveries.queue(group)
         for _, _, lease in queue.leases(position, position + 1) if queue else ():
-            member = self._holders.member(group, lease.member)
-            worker = None if member is None else member.holder(self._leader.id.partition, position)
-            if member is None or not self._holders.is_buffered(member, position):
-                return GroupOutcome(group, "running", lease.attempt, worker=worker)
-            if lease.attempt == 1:
-                return GroupOutcome(group, "waiting", worker=worker)
-            return GroupOutcome(group, "retrying", lease.attempt, self._now.wall_ms, worker)
+            return self._leased(group, position, lease)
         if queue is not None and not queue.is_open(position, position + 1):
             return GroupOutcome(group, "running")  # Its ack is not committed yet.
         for found, attempt, due_ms, _ in next_retries(self._leader, group, position, 1).tolist():

@@ -29,7 +29,7 @@ from chronosdb.node.events.outcomes import (
     settled_state,
 )
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.controls import in_force
+from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.reading.fetcher import READ_BYTES
@@ -85,6 +85,12 @@ class Stories:
         ]
         modes = {info.group: info.mode for info in groups}
         paused = {info.group for info in groups if info.paused_ms}
+        for info in groups:  # Only an open group knows the rates that a former leader handed over.
+            is_closed = info.group in leader.groups and not leader.deliveries.opened_group(
+                info.group
+            )
+            if is_closed and controls_of(info).key_rate:
+                self._consumers.open_group(leader, info.group, info.mode)
         trails = {}
         holders = Holders(self._consumers, leader)
         marks = MarkReader(leader)
@@ -92,7 +98,7 @@ class Stories:
         for n, name in enumerate(sorted(leader.groups)):
             await _pause(n)
             trails[name] = await self._trail(leader, name, firing.position, key, marks)
-            holders.add(name, _positions(trails[name].positions[-1:]))
+            holders.add_all(name, _positions(trails[name].positions[-1:]))
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._clock.instant())
         told = []
@@ -168,7 +174,7 @@ class Stories:
         wanted = _positions(positions[: request.limit])
         holders = Holders(self._consumers, leader)
         due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
-        holders.add(group, wanted)
+        holders.add_all(group, wanted)
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._clock.instant())
         events = [(page, i) for page in pages for i in range(page.batch.count)]

@@ -9,6 +9,7 @@ from itertools import groupby, starmap
 from typing import Final
 
 import numpy as np
+import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
@@ -24,7 +25,7 @@ from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.split_messages import EraseLoans
+from chronosdb.node.peers.split_messages import EraseLoans, StopLoans
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded
@@ -32,6 +33,9 @@ from chronosdb.wire.routing import Outcome, is_named_by
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
 _PAGE_POSITIONS: Final = 8192
+#: How long a stop waits for dead letters that were already being stored, and how often it looks.
+_LETTERS_S: Final = 2.0
+_LETTERS_POLL_S: Final = 0.02
 
 
 class Withdrawer:
@@ -47,33 +51,32 @@ class Withdrawer:
         async with leader.withdrawals.turn() as held:
             if positions := _not_withdrawn(leader, positions):
                 holders = Holders(self._consumers, leader)
-                for name, saved in leader.groups.items():
+                for name in leader.groups:
                     # A group that has yet to get the events must not get them during the wait.
-                    if holders.add(name, positions) or any(
-                        starmap(saved.cursor.unsettled, positions)
-                    ):
+                    if holders.add(name, positions) or _has_unsettled(leader, name, positions):
                         held.add(name)
                 await holders.take_back()
-                await self._erase_loans(leader, positions)
+                for name in leader.lending():  # No transaction of an erased event may commit.
+                    await self._tell_parent(leader, name, positions, EraseLoans)
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
 
-    async def _erase_loans(self, leader: Partition, positions: RunSet) -> None:
-        """End the leases that the parent partition has on erased events, so that none commits."""
-        for name in leader.lending():
-            saved = leader.groups.get(name)
-            if saved is None or saved.loans is None:
-                continue
-            if runs := [part for run in positions for part in saved.lent.overlaps(*run)]:
-                address = leader.id.topic, saved.loans.parent, leader.ancestry.partitions
-                await self._broker.router.call(
-                    EraseLoans(*address, name, memoryview(encode_runs(runs)))
-                )
+    async def _tell_parent(
+        self, leader: Partition, name: str, positions: RunSet, kind: type[EraseLoans]
+    ) -> None:
+        """Send the parent partition a request about those `positions` that a group has lent to it."""
+        saved = leader.groups.get(name)
+        if saved is None or saved.loans is None:
+            return
+        if runs := [part for run in positions for part in saved.lent.overlaps(*run)]:
+            address = leader.id.topic, saved.loans.parent, leader.ancestry.partitions
+            await self._broker.router.call(kind(*address, name, memoryview(encode_runs(runs))))
 
     async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
         """Cancel an id's events, or withdraw them from the groups that have not started them."""
         message_id = request.message_id
         retries = isinstance(request, m.WithdrawRetries)
+        user = request.user if isinstance(request, m.WithdrawRunning) else None
         cancel = partial(leader.change, message_id, None, key=request.key)
         outcome: Outcome = await await_callback_in_time(cancel)
         if (
@@ -87,13 +90,15 @@ class Withdrawer:
                 if retries:
                     successors = await self._stories.successors(leader, found.offset, position)
                 own = RunSet([(position, position + 1)])
-                plan = await self._withdraw(leader, own, successors, retries=retries)
+                plan = await self._withdraw(
+                    leader, own, successors, retries=retries, stopped_by=user
+                )
                 outcome = _outcome(leader, own, plan)
         [newest] = await leader.offsets_of([message_id])
         events = [] if newest is None else await id_history.unfinished_before(leader, newest)
         positions = [one.position for one in events if is_named_by(one.key, request.key)]
         for own in _nearby(leader, positions):
-            plan = await self._withdraw(leader, own, {}, retries=retries)
+            plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
             outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
 
@@ -137,8 +142,9 @@ class Withdrawer:
             stop = start + due.size
             positions = await _matching(leader, due, start, wanted)
             retries = isinstance(request, m.WithdrawRetriesWhere)
+            user = request.user if isinstance(request, m.WithdrawRunningWhere) else None
             plan = await self._withdraw(
-                leader, positions, {}, retries=retries, dry_run=request.dry_run
+                leader, positions, {}, retries=retries, dry_run=request.dry_run, stopped_by=user
             )
             count = len(RunSet(run for runs in _changed(leader, plan) for run in runs))
         return m.WithdrawnWhere(NO_REQUEST, count, (True, stop, end) if stop < end else None)
@@ -167,10 +173,12 @@ class Withdrawer:
         retries: bool,
         dry_run: bool = False,
         spares_unknown: bool = False,
+        stopped_by: str | None = None,
     ) -> Plan:
         """Withdraw fired events, after getting back those that only wait in consumers' buffers.
 
-        `successors` has a further position for some groups: the event's retried dead letter.
+        `successors` has a further position for some groups: the event's retried dead letter. With
+        `stopped_by`, the name of a user, the running attempts are stopped too.
 
         Raises:
             Overloaded: a consumer may hold one under a lost lease, and `spares_unknown` is not set.
@@ -180,19 +188,40 @@ class Withdrawer:
                 return Plan(positions)
             holders = Holders(self._consumers, leader)
             for name in leader.groups:
-                at = successors.get(name)
-                own = positions if at is None else RunSet([(at, at + 1)])
-                if holders.add(name, own, first_attempts=not retries) and not dry_run:
+                own = _own(name, positions, successors)
+                is_buffered = holders.add(name, own, first_attempts=not retries)
+                # An event that went to a buffer during the wait could start after its stop.
+                may_get = stopped_by is not None and _has_unsettled(leader, name, own)
+                if (is_buffered or may_get) and not dry_run:
                     held.add(name)
             await (holders.inquire() if dry_run else holders.take_back())
             plan = self._plan(leader, positions, successors, retries, spares_unknown=spares_unknown)
+            if stopped_by is not None:
+                plan.user = stopped_by
+                for name in sorted(leader.groups.keys() - self._kafka_groups(leader)):
+                    leader.withdrawals.stop_running(plan, name, _own(name, positions, successors))
             _checked(leader, plan)
             if dry_run:
                 for name, buffered in holders.unstarted(positions, first_attempts=not retries):
                     plan.add(name, SettleReason.WITHDRAWN, [buffered])
-            elif plan.everywhere or plan.by_group:
+            elif plan:
                 await leader.withdrawals.write(plan)
-            return plan
+        # An earlier request may have failed after its write, so this is not limited to the plan.
+        for name in list(leader.groups) if stopped_by is not None and not dry_run else ():
+            await self._finish_stop(leader, name, _own(name, positions, successors))
+        return plan
+
+    async def _finish_stop(self, leader: Partition, name: str, positions: RunSet) -> None:
+        """Pass a logged stop on to the parent partition, and outwait dead letters from before it."""
+        if name in leader.lending():
+            await self._tell_parent(leader, name, positions, StopLoans)
+        with trio.move_on_after(_LETTERS_S):
+            while (queue := leader.deliveries.queue(name)) and any(  # noqa: ASYNC110
+                starmap(positions.overlaps, queue.parked())
+            ):
+                await trio.sleep(_LETTERS_POLL_S)
+            return
+        raise Overloaded(f"a dead letter of group {name!r} is still being stored; try again")
 
     def _plan(
         self,
@@ -230,6 +259,17 @@ class Withdrawer:
         return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
 
 
+def _own(name: str, positions: RunSet, successors: Mapping[str, int]) -> RunSet:
+    """Return the positions at which a group now has the events of a request."""
+    at = successors.get(name)
+    return positions if at is None else RunSet([(at, at + 1)])
+
+
+def _has_unsettled(leader: Partition, name: str, positions: RunSet) -> bool:
+    cursor = leader.groups[name].cursor
+    return any(starmap(cursor.unsettled, positions))
+
+
 def _page_size(leader: Partition) -> int:
     return max(1, _PAGE_POSITIONS // (1 + len(leader.groups)))
 
@@ -245,7 +285,7 @@ def _outcome(leader: Partition, positions: RunSet, plan: Plan) -> Outcome:
     """Return the outcome of a withdrawal of fired events that has been carried out."""
     if not _not_withdrawn(leader, positions):
         return "cancelled"
-    return "partly_cancelled" if plan.by_group or plan.earlier else "already_fired"
+    return "partly_cancelled" if plan.by_group or plan.stops or plan.earlier else "already_fired"
 
 
 def _combined(first: Outcome, second: Outcome) -> Outcome:
@@ -269,7 +309,7 @@ def _checked(leader: Partition, plan: Plan) -> Plan:
 
 def _changed(leader: Partition, plan: Plan) -> list[RunSet]:
     """Return the positions that some group would have received. Without groups, that is all."""
-    return list(plan.by_group.values()) if leader.groups else [plan.everywhere]
+    return [*plan.by_group.values(), *plan.stops.values()] if leader.groups else [plan.everywhere]
 
 
 async def _matching(leader: Partition, due: Due, start: int, wanted: pending.Range) -> RunSet:

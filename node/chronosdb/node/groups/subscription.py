@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection
-from typing import Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final, NamedTuple
 
 import trio
 from typing_extensions import override
@@ -14,10 +14,11 @@ from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import LeaseReport, Member, Need
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.views.roster import LEGACY, entry_of
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
-from chronosdb.sched import RunSet
+from chronosdb.sched import Run, RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
 from chronosdb.wire.messages import (
     AskLeases,
@@ -37,6 +38,16 @@ _INQUIRY_S: Final = 0.5
 _SMALL_FRAME_BYTES: Final = 32 * 1024
 #: The slots that a worker is taken to have at first, if its library is too old to declare them.
 _ASSUMED_SLOTS: Final = 8
+#: The ranges of events that one message stops.
+_STOP_RUNS: Final = 1024
+
+
+class Holdings(NamedTuple):
+    """A member's answer to an inquiry about one partition."""
+
+    buffered: RunSet
+    #: For how many ms each started event has run, by position, as far as the member says.
+    running_ms: dict[int, int]
 
 
 class Subscription(Member):
@@ -62,7 +73,7 @@ class Subscription(Member):
         self.worker: WorkerInfo = WorkerInfo(client, request.member, request.host, request.pid)
         self._answers = request.inquiries
         #: The unanswered inquiries by serial number, and the last number used.
-        self._inquiries: dict[int, Future[RunSet]] = {}
+        self._inquiries: dict[int, Future[Holdings]] = {}
         self._serial = 0
         self.entry = entry_of(request.member) if request.resumes and request.member else LEGACY
         self._holds_nothing = request.holds_nothing
@@ -207,6 +218,13 @@ class Subscription(Member):
             self._send(Reclaim(self.subscription, partition))
 
     @override
+    def stop(self, partition: int, since_ms: int, runs: Sequence[Run]) -> None:
+        for at in range(0, len(runs), _STOP_RUNS) if self._answers and not self.gone else ():
+            self._serial += 1
+            packed = encode_runs(runs[at : at + _STOP_RUNS])
+            self._send(Inquire(self.subscription, partition, self._serial, False, packed, since_ms))
+
+    @override
     def has_started(self, sent: int) -> bool:
         return self._unstarted is not None and sent <= self._unstarted.announced
 
@@ -226,26 +244,26 @@ class Subscription(Member):
                 del self._lease_requests[partition]
             request[1](report)
 
-    async def inquire(self, partition: int) -> RunSet:
-        """Return the positions in the client's buffer, once it has obeyed every earlier `take_back`.
+    async def inquire(self, partition: int) -> Holdings:
+        """Return what the client holds, once it has obeyed every earlier `take_back`.
 
         A client that is too old or too slow to answer counts as having started all its events.
         """
         if self._answers and not self.gone:
             serial = self._serial = self._serial + 1
-            answer = self._inquiries[serial] = Future[RunSet]()
+            answer = self._inquiries[serial] = Future[Holdings]()
             try:
                 self._send(Inquire(self.subscription, partition, serial, release=False))
                 with trio.move_on_after(_INQUIRY_S):
                     return await answer.get()
             finally:
                 self._inquiries.pop(serial, None)
-        return RunSet()
+        return Holdings(RunSet(), {})
 
-    def answer(self, serial: int, buffered: RunSet) -> None:
+    def answer(self, serial: int, holdings: Holdings) -> None:
         """Take the client's answer to an inquiry, unless it comes too late."""
         if (waiting := self._inquiries.pop(serial, None)) is not None:
-            waiting.set(buffered)
+            waiting.set(holdings)
 
     def end(self, reason: str) -> None:
         """Close the connection because the topic or group was deleted; the client resubscribes.

@@ -13,7 +13,7 @@ from operator import ge
 
 from chronosdb.sched import ATTEMPTS_MAX, RunSet
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
-from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_EXTEND_MS
+from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_DELAY_MS, MAX_EXTEND_MS
 
 
 def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
@@ -60,3 +60,13 @@ def decode_running(raw: memoryview) -> list[tuple[int, int, int, int]]:
 def encode_runs(runs: Iterable[tuple[int, int]]) -> bytes:
     """Encode (start, stop) ranges for a response."""
     return array("q", chain.from_iterable(runs)).tobytes()
+
+
+def decode_times(raw: bytes) -> dict[int, int]:
+    """Decode and validate the running times in `Buffered`. Raises ProtocolError."""
+    if len(raw) % 16 or len(raw) > 16 * MAX_ACK_RUNS:
+        raise ProtocolError(f"a report holds up to {MAX_ACK_RUNS} running times of 16 bytes each")
+    times = dict(struct.iter_unpack("<qq", raw))
+    if not all(0 <= ms <= MAX_DELAY_MS for ms in times.values()):
+        raise ProtocolError("a reported running time is out of range")
+    return times

@@ -25,6 +25,7 @@ from chronosdb.node.peers.split_messages import (
     EraseLoans,
     PassAck,
     SplitSurvey,
+    StopLoans,
     SurveySplit,
 )
 from chronosdb.node.peers.stateless_messages import (
@@ -544,6 +545,7 @@ _ROUTED: Final = (
     EraseKey,
     EraseCopies,
     EraseLoans,
+    StopLoans,
     LocateErasures,
     FindLetter,
     FindUnstable,

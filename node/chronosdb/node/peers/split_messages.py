@@ -134,3 +134,7 @@ class EraseLoans(Call[Done], frozen=True, array_like=True, tag=591):
     partitions: Count
     group: Name
     runs: memoryview
+
+
+class StopLoans(EraseLoans, frozen=True, array_like=True, tag=642):
+    """Have a parent stop lent events. Their leases go on until their handlers have ended."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_TIME_MS
@@ -88,10 +88,11 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     claims: bool = False
 
 
-class LeasesLost(Message, frozen=True, array_like=True, tag=243):
-    """The leases on which the request had no effect."""
+class LeasesLost(Message, frozen=True, array_like=True, omit_defaults=True, tag=243):
+    """The leases on which the request had no effect, and the extended ones whose jobs are to stop."""
 
     leases: list[Lease]
+    stopping: list[Lease] = field(default_factory=list)
 
 
 class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):

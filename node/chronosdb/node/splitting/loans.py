@@ -24,6 +24,7 @@ from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering import lent
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.runs import decode_runs, encode_runs
@@ -31,7 +32,14 @@ from chronosdb.node.partition.stored.records import LoanEnd, Run
 from chronosdb.node.partition.views.loans import Loans
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.split_messages import AskLoans, EndedLoan, EraseLoans, LoansEnded, PassAck
+from chronosdb.node.peers.split_messages import (
+    AskLoans,
+    EndedLoan,
+    EraseLoans,
+    LoansEnded,
+    PassAck,
+    StopLoans,
+)
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.tasks import run_each
@@ -76,6 +84,7 @@ class LoanCollector:
         self._nursery: trio.Nursery | None = None
         broker.router.serve(AskLoans, self._answer, LOANS)
         broker.router.serve(EraseLoans, self._erase)
+        broker.router.serve(StopLoans, self._stop)
         broker.router.serve(PassAck, self._take_ack)
 
     def led(self, partition: Partition) -> None:
@@ -157,6 +166,16 @@ class LoanCollector:
 
         if _loans(parent, request.group).borrowed:
             await await_callback_in_time(erase)
+        return Done(NO_REQUEST)
+
+    async def _stop(self, parent: Partition, request: StopLoans) -> Done:
+        async with parent.withdrawals.turn():
+            borrowed = _loans(parent, request.group).borrowed
+            runs = RunSet(
+                part for run in decode_runs(request.runs) for part in borrowed.overlaps(*run)
+            )
+            if runs:
+                await parent.withdrawals.write(Plan(RunSet(), stops={request.group: runs}))
         return Done(NO_REQUEST)
 
     def _pass_on(

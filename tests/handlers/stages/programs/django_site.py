@@ -27,7 +27,9 @@ if not settings.configured:
 
 @import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks").task
 def handle(token):
-    jobs.run(token)
+    from chronosdb.contrib.django import current_event  # noqa: PLC0415 - it needs the settings
+
+    jobs.run(token, sleep=current_event().wait_for_stop)
 
 
 def work():

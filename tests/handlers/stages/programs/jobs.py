@@ -25,13 +25,15 @@ def names_in(payloads):
     return [found[1] for one in payloads if (found := _TOKEN.search(one))]
 
 
-def run(payload, *, can_fail=False):
+def run(payload, *, can_fail=False, sleep=time.sleep):
     """Do a job. Return "fail" or "reject" if this is the group's first call and the job says so."""
     if not (found := _TOKEN.search(payload)):
         return ""
     name, seconds, then = found.groups()
     log("start", name)
-    time.sleep(float(seconds))
+    if sleep(float(seconds)):
+        log("stopped", name)
+        return ""
     marker = Path(f"failed-{SETTINGS['group']}-{name}")
     if can_fail and then in {"fail", "reject"} and not marker.exists():
         marker.touch()

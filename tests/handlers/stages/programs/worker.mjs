@@ -19,7 +19,7 @@ async function handle(event, { signal }) {
   try {
     await sleep(1000 * Number(seconds), undefined, { signal });
   } catch (error) {
-    log(signal.reason?.code === "closed" ? "fail" : "end", name);
+    log({ closed: "fail", stopped: "stopped" }[signal.reason?.code] ?? "end", name);
     throw error;
   }
   const marker = `failed-${group}-${name}`;

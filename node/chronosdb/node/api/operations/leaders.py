@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any, Final, TypeVar, cast
 
+from msgspec.structs import replace
+
 from chronosdb.node.api.access import ANONYMOUS, Kind, Permission, Resource
 from chronosdb.node.api.auth import audit
 from chronosdb.node.api.base_session import BaseSession
@@ -15,6 +17,7 @@ from chronosdb.node.peers.fanout_messages import ListLastLetters
 from chronosdb.node.peers.stateless_messages import RescheduleWhere
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
+from chronosdb.wire.limits import MAX_LABEL_CHARS
 
 # Two requests are not in the client protocol, and front ends may not import `peers`.
 __all__ = ["LEADER_REQUESTS", "LeaderOperations", "ListLastLetters", "RescheduleWhere"]
@@ -30,6 +33,9 @@ class LeaderOperations(BaseSession):
     async def on_leader(self, request: Routable[R]) -> R:
         """Validate, authorize and run a request. If another node leads, see `forwards`."""
         message = cast("m.Call[Any]", request)
+        if isinstance(message, m.WithdrawRunning | m.WithdrawRunningWhere):
+            message = replace(message, user=self.principal.name[:MAX_LABEL_CHARS])
+            request = cast("Routable[R]", message)
         declared = LEADER_REQUESTS[type(message)]
         arguments = arguments_of(message)
         if not self.prevalidated:

@@ -13,6 +13,7 @@ from chronosdb.node.peers.stateless_messages import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
     Lease,
+    LeasesLost,
     Pull,
     PullMode,
     ReplayPage,
@@ -62,8 +63,8 @@ class StatelessOperations(BaseSession):
         return await self._backend.puller.pull(request, room or (lambda: request.limit), on_missed)
 
     @operation(Action.CONSUME, _group, SettleLeases)
-    async def settle_leases(self, request: SettleLeases) -> list[Lease]:
-        """Ack, nack or extend pulled events, and return the leases on which that had no effect."""
+    async def settle_leases(self, request: SettleLeases) -> LeasesLost:
+        """Ack, nack or extend pulled events."""
         return await self._backend.puller.settle(request)
 
     @operation(Action.READ, _topic, m.Replay)

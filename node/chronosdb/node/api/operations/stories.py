@@ -37,12 +37,16 @@ async def _retry_now(backend: Backend, leader: Partition, request: m.RetryNow) -
     return await backend.stories.retry_now(leader, request)
 
 
+@requests.declare("stop", m.WithdrawRunning, Action.CHANGE, SCAN, audited=True, gated=True)
 @requests.declare("withdraw_retries", m.WithdrawRetries, Action.CHANGE, SCAN, gated=True)
 @requests.declare("withdraw", m.Withdraw, Action.CHANGE, SCAN, gated=True)
 async def _withdraw(backend: Backend, leader: Partition, request: m.Withdraw) -> m.Changed:
     return await backend.withdrawer.withdraw_one(leader, request)
 
 
+@requests.declare(
+    "stop_where", m.WithdrawRunningWhere, Action.CHANGE, SCAN, audited=True, gated=True
+)
 @requests.declare(
     "withdraw_retries_where", m.WithdrawRetriesWhere, Action.CHANGE, SCAN, audited=True, gated=True
 )

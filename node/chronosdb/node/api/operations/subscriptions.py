@@ -12,10 +12,10 @@ from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import (
     on_session,
 )
-from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import LeaseReport
-from chronosdb.node.partition.runs import decode_running, decode_runs, encode_runs
+from chronosdb.node.partition.runs import decode_running, decode_runs, decode_times, encode_runs
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
@@ -240,10 +240,12 @@ class SubscriptionOperations(BaseSession):
             member.announce(started, announced, confirms=confirms)
 
     @operation(Action.CONSUME, on_session, m.Buffered)
-    def report_buffered(self, subscription: int, serial: int, runs: memoryview) -> None:
+    def report_buffered(
+        self, subscription: int, serial: int, runs: memoryview, running: bytes = b""
+    ) -> None:
         """Take a subscription's answer to `Inquire`. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
-            member.answer(serial, RunSet(decode_runs(runs)))
+            member.answer(serial, Holdings(RunSet(decode_runs(runs)), decode_times(running)))
 
     @operation(Action.CONSUME, on_session, m.HeldLeases)
     def report_leases(

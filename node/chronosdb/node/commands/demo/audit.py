@@ -61,7 +61,7 @@ class History:
                 self.cursors[group.group] = Cursor(group.start)
             case Kind.SETTLE:
                 settled = records.read_settle(record)
-                for start, stop in settled.pairs:
+                for start, stop in settled.pairs if settled.reason != records.STOP_REQUEST else ():
                     self.cursors[settled.group].settle(start, stop)
 
     def unsettled(self, group: str) -> int:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, get_type_hints
+from types import UnionType
+from typing import Any, Final, TypeVar, get_args, get_type_hints
 
 import msgspec
 
@@ -45,6 +46,10 @@ class Endpoint:
         self.timeout_s = timeout_s
         self.parameters = get_type_hints(handler, include_extras=True)
         self.result = self.parameters.pop("return")
+        #: The types of its successful responses: a struct, None for no body, or both.
+        self.results = (
+            get_args(self.result) if isinstance(self.result, UnionType) else (self.result,)
+        )
         del self.parameters["call"]
         self._decoders = {
             # Values in a URL are all text, and need converting.

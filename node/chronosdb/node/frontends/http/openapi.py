@@ -99,10 +99,10 @@ def _description(owner: str, name: str, schema: dict[str, Any]) -> str:
 
 def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
     summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
-    success: dict[str, Any] = {"204": {"description": "Success."}}
-    if endpoint.result is not NoneType:
-        content = schemas.content(object_type(endpoint.result))
-        success = {"200": {"description": "Success.", **content}}
+    success: dict[str, Any] = {}
+    for result in endpoint.results:
+        content = {} if result is NoneType else schemas.content(object_type(result))
+        success["200" if content else "204"] = {"description": "Success.", **content}
     failure = {"description": "An error.", **schemas.content(ProblemDetails, PROBLEM_JSON)}
     parameters: list[dict[str, Any]] = []
     operation = {

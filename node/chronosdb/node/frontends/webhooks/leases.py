@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 import trio
 
@@ -19,8 +19,8 @@ logger = logging.getLogger(__name__)
 
 #: How long an extension is retried. An ack or a nack is retried for as long as the sender runs.
 _RETRY_S: Final = 10.0
-#: Well within the grace period of a new leader, which learns of a lease by its renewal.
-_RENEWAL_S_MAX: Final = 1.5
+#: A renewal tells a new leader of a lease, and the sender of a stop, which must take under a second.
+_RENEWAL_S_MAX: Final = 0.75
 
 
 class Settlement(NamedTuple):
@@ -31,6 +31,7 @@ class Settlement(NamedTuple):
     reason: str = ""
     counts: bool = True
     at_least: bool = False
+    release: Literal["interrupted"] | None = None
 
 
 class Leases:
@@ -45,7 +46,8 @@ class Leases:
         self._group = topic, group
         self._nursery = nursery
         self._on_settled = on_settled
-        self._held = set[tuple[int, Lease]]()
+        #: Each with the scope around its call, once that has begun.
+        self._held: dict[tuple[int, Lease], trio.CancelScope | None] = {}
         #: The events whose acks are on their way.
         self._acking = set[tuple[int, int, int]]()
         self._holds_some = Signal()
@@ -56,13 +58,18 @@ class Leases:
 
     def hold(self, partition: int, lease: Lease, lease_ms: int) -> None:
         """Extend a lease until it is settled, so that a call may outlast the ack timeout."""
-        self._held.add((partition, lease))
+        self._held.setdefault((partition, lease))
         self._lease_ms = lease_ms
         self._holds_some.set()
 
+    def until_stopped(self, partition: int, lease: Lease) -> trio.CancelScope:
+        """Return a scope for the call of a held event, which is cancelled if the event is to stop."""
+        scope = self._held[partition, lease] = trio.CancelScope()
+        return scope
+
     def settle(self, partition: int, lease: Lease, settlement: Settlement) -> None:
         """Ack or nack a lease in the background."""
-        self._held.discard((partition, lease))
+        self._held.pop((partition, lease), None)
         if settlement.verdict == "ack":
             self._acking.add(_event(partition, lease))
         self._queue(partition, lease, settlement)
@@ -104,7 +111,7 @@ class Leases:
         give_up_s = trio.current_time() + _RETRY_S if request.verdict == "extend" else math.inf
         while True:
             try:
-                await self._session.settle_leases(request)
+                answer = await self._session.settle_leases(request)
             except ChronosError as error:
                 if error.retryable and trio.current_time() < give_up_s:
                     await trio.sleep(backoff.next_s())
@@ -115,6 +122,10 @@ class Leases:
                     *self._group,
                     error,
                 )
+            else:
+                for lease in answer.stopping:
+                    if scope := self._held.get((request.partition, lease)):
+                        scope.cancel()
             return
 
 

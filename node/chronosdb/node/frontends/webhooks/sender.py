@@ -57,6 +57,7 @@ _PROBES_ONLY: Final = "not sent, because the endpoint is down"
 _KEY_WAITS: Final = "not sent, because the calls for its key keep failing"
 _ACK: Final = Settlement("ack")
 _INTERRUPTED: Final = Settlement("nack", 0, "the webhook's sender stopped", counts=False)
+_STOPPED: Final = Settlement("nack", 0, counts=False, release="interrupted")
 
 
 class _Call(NamedTuple):
@@ -247,7 +248,10 @@ class WebhookSender:
     async def _deliver(self, event: Delivery) -> None:
         settlement = _INTERRUPTED
         try:
-            settlement = await self._call(event)
+            with self._leases.until_stopped(event.partition, event.lease) as scope:
+                settlement = await self._call(event)
+            if scope.cancelled_caught:
+                settlement = _STOPPED
         finally:
             self.in_flight -= 1
             self._bytes -= event.nbytes

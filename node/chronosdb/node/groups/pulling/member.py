@@ -15,7 +15,7 @@ from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.peers.stateless_messages import Lease, Pull, SettleLeases
+from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import Stage
 from chronosdb.wire import messages as m
@@ -115,13 +115,14 @@ class PullMember:
                     if member.holder(index, position) == worker:
                         group.requeue_unstarted(member, [(position, position + 1)], attempt)
 
-    async def settle(self, leader: Partition, request: SettleLeases) -> list[Lease]:
-        """Apply a verdict durably, and return the leases on which it had no effect."""
+    async def settle(self, leader: Partition, request: SettleLeases) -> LeasesLost:
+        """Apply a verdict durably."""
         progress = leader.deliveries.progress(self._group)
         since_ms = None if progress is None else leader.deliveries.generation(self._group)
         current = [lease for lease in request.leases if lease.since_ms == since_ms]
         lost = [lease for lease in request.leases if lease.since_ms != since_ms]
         replies = []
+        stopping = []
         if request.verdict == "ack":
             if current:
                 attempts = [(lease.position, lease.attempt) for lease in current]
@@ -131,14 +132,19 @@ class PullMember:
         else:
             for lease in current:
                 reply = Future[ChronosError | None]()
-                if self._apply(leader, request, lease, reply.set):
-                    replies.append(reply)
-                else:
+                if not self._apply(leader, request, lease, reply.set):
                     lost.append(lease)
+                    continue
+                replies.append(reply)
+                if (
+                    request.verdict == "extend"
+                    and lease.position in leader.groups[self._group].stopping
+                ):
+                    stopping.append(lease)
         for reply in replies:
             if (error := await reply.get()) is not None:
                 raise error
-        return lost
+        return LeasesLost(lost, stopping)
 
     def _apply(self, leader: Partition, request: SettleLeases, lease: Lease, done: Outcome) -> bool:
         """Nack, release or extend a lease, and return whether it was still held."""
@@ -173,9 +179,9 @@ class PullMember:
         except LeaseLost:
             return False
         if request.claims:
-            if not group.is_leased(lease.position):
-                return False  # It was erased, which only a started event may ignore.
             group.claim(member, runs, lease.attempt, lease.since_ms)
+            if not group.is_leased(lease.position):
+                return False  # It was erased or stopped, which only a started event may ignore.
         elif request.release == "unstarted":
             group.requeue_unstarted(member, runs, lease.attempt)
         elif request.release == "interrupted":

@@ -26,7 +26,7 @@ from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, Pulled, SettleLeases
+from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, SettleLeases
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.random_source import RandomSource
@@ -112,13 +112,13 @@ class Puller:
                 return [index for index, node in leaders if not node or node in failures]
         return []
 
-    async def settle(self, request: SettleLeases) -> list[Lease]:
-        """Send a verdict to the partition's leader; return the leases on which it had no effect."""
+    async def settle(self, request: SettleLeases) -> LeasesLost:
+        """Send a verdict to the partition's leader."""
         await self._prepare(request.topic)
         leader = self._router.leader(request.topic, request.partition)
         if not request.counts and leader != self._fanout.me:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
-        return (await self._router.request(leader, request, LeasesLost, PULL)).leases
+        return await self._router.request(leader, request, LeasesLost, PULL)
 
     async def _requeue_lost(self, request: Pull) -> None:
         """Tell every leader of a lost response. One that fails is left to the ack timeout."""

@@ -85,7 +85,7 @@ class PullServer:
         mode = (await self._broker.lookup(partial(self._broker.group, *key))).mode
         async with self._member(key, pull_mode(request.group, mode), "earliest") as member:
             leader = self._broker.partition(request.topic, request.partition)
-            return LeasesLost(await member.settle(leader, request))
+            return await member.settle(leader, request)
 
     @asynccontextmanager
     async def _member(

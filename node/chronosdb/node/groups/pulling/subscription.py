@@ -9,7 +9,7 @@ from typing import Final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.members import Need
 from chronosdb.node.partition.views.roster import PULLERS
 from chronosdb.sched import RunSet
@@ -52,10 +52,10 @@ class PullSubscription(Subscription):
             self._taken_back_s[partition] = self._emptied_s[partition]
 
     @override
-    async def inquire(self, partition: int) -> RunSet:
+    async def inquire(self, partition: int) -> Holdings:
         if partition in self._taken_back_s:
             await trio.sleep_until(self._taken_back_s[partition])
-        return RunSet()
+        return Holdings(RunSet(), {})
 
     @override
     def holder(self, partition: int, position: int) -> m.WorkerInfo:

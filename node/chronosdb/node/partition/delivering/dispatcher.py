@@ -259,6 +259,9 @@ class Dispatcher:
             if saved.cursor.low < (first := self._state.first_position):
                 group.skip([(0, first)], SettleReason.PURGED)
             group.pass_hidden()
+            if saved.stopping:
+                group.stop(saved.stopping)
+                group.settle_stopped()
             self.on_open(group)
         else:
             group.set_policy(policy)
@@ -567,6 +570,8 @@ class Dispatcher:
             group.expire(now)
         if group.borrowed:
             group.borrowed.expire(group.pool.members, group.grace.is_lost)
+        if group.stops is not None:
+            group.settle_stopped()
         if self.sender.send(group, now):
             return True
         if group.gate is not None:

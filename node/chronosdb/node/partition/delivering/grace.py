@@ -190,6 +190,10 @@ class Grace:
         """Tell whether a member's admission has begun, and only awaits its record or its report."""
         return member.id in self._members and member.entry in self._roster.entries
 
+    def member(self, member_id: int) -> Member | None:
+        """Return a member that may hold leases."""
+        return self._members.get(member_id)
+
     def is_lost(self, member_id: int) -> bool:
         """Tell whether a cooperative member keeps its leases only in case it reconnects."""
         member = self._members.get(member_id)
@@ -236,7 +240,8 @@ class Grace:
             return is_awaited and held.attempt < attempt
 
         lease_ms = lease_ms or self._queue.policy.ack_timeout_ms
-        lease = Lease(member.id, attempt, self._host.clock.monotonic_ms() + lease_ms, stage=stage)
+        now_ms = self._host.clock.monotonic_ms()
+        lease = Lease(member.id, attempt, now_ms + lease_ms, stage=stage, leased_ms=now_ms)
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:

@@ -24,6 +24,7 @@ from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequ
 from chronosdb.node.partition.delivering.overtaking import OvertakingWatch
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
+from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
@@ -122,6 +123,8 @@ class Group:
     overtaking: OvertakingWatch | None = None
     #: None unless it has opened with leases on events that a split has moved away.
     borrowed: Borrowed | None = None
+    #: None unless some of its running events are to stop.
+    stops: Stops | None = None
     #: None unless the partition has been split. It then takes the result of an ack that has come
     #: without a lease, and passes that ack to the partitions which may have its events now.
     pass_on: PassOn | None = None
@@ -185,6 +188,8 @@ class Group:
     def close(self, *, moves: bool = False) -> None:
         """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
         self.grace.close()
+        if self.stops is not None:
+            self.host.agenda.cancel(self.stops.tell)
         if self.borrowed is not None:
             self.borrowed.close()
         if self.slot_keeper is not None:
@@ -421,7 +426,30 @@ class Group:
         if self.gate is not None:
             self.gate.attach(self.queue)
         self.count_slots(member)
+        if self.stops is not None:
+            self.host.agenda.soon(self.stops.tell)
         self.host.wake()
+
+    def stop(self, runs: Iterable[Run]) -> None:
+        """Let running events never start again. Their members are told by `Stops.tell`."""
+        self.stops = self.stops or Stops(
+            self.host, self.queue, self.borrowed, self.grace, self.generation
+        )
+        for run in runs:
+            self.stops.positions.add(*run)
+
+    def is_stopping(self, start: int, stop: int) -> bool:
+        """Tell whether any event in `[start, stop)` is to stop."""
+        return self.stops is not None and bool(self.stops.positions.overlaps(start, stop))
+
+    def settle_stopped(self) -> None:
+        """Settle the events that are to stop and have no lease. Call this before any delivery."""
+        # A sealed log takes no record, and its partition delivers nothing.
+        if self.stops is not None and not self.host.committer.is_sealed:
+            if ended := self.stops.take_ended():  # Even an empty skip may wake the group again.
+                self.skip(ended, SettleReason.STOPPED)
+            if not self.stops.positions:
+                self.stops = None
 
     def empty_buffers(self) -> None:
         """Ask the members to return the events that no handler has started."""
@@ -495,6 +523,12 @@ class Group:
         """Record that a member is about to start events, and return those that it may start."""
         if not self._is_current(since_ms):
             return []
+        if self.stops is not None:
+            stopping = self.stops.within(runs)
+            unstarted = [
+                part for run in stopping for part in self.buffered(member.id, run, attempt)
+            ]
+            self.requeue_unstarted(member, unstarted, attempt)
         now = self.host.clock.instant()
         claimed = [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now)]
         for run in claimed if self.queue.suspects else ():
@@ -614,7 +648,7 @@ class Group:
         deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
         for start, stop, attempt in leases:
             own = self.borrowed.positions.gaps(start, stop) if self.borrowed else [(start, stop)]
-            if not all(starmap(self.queue.is_open, own)):
+            if not all(starmap(self.queue.is_open, own)) or self.is_stopping(start, stop):
                 return False
             # A consumer that acks before it starts does that with a transaction, and not a claim.
             self.queue.begin(start, stop, member.id, attempt, now)
@@ -820,6 +854,12 @@ class Group:
         host = self.host
         error = cause.error if host.failures.is_enabled() else None
         host.failures.write(self.name, self.saved, failures, cause, self.pool.members)
+        if self.stops is not None and failures:
+            failures = self.stops.spare(failures)
+            self.settle_stopped()
+            host.wake()
+            if not failures:
+                outcome(None)
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             for f in failures

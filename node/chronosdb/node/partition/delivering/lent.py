@@ -84,6 +84,7 @@ def _requeue(group: Group, ends: Iterable[LoanEnd]) -> None:
                 group.queue.requeue(
                     start, stop, PARENT, attempt, now_ms=now_ms, counts_attempt=counts
                 )
+    group.settle_stopped()  # A group without members gets no turn.
     group.wake()
 
 

@@ -122,6 +122,10 @@ class Member(Protocol):
         """Ask for those of the member's `held` events of a partition that have not started."""
         ...
 
+    def stop(self, partition: int, since_ms: int, runs: Sequence[Run]) -> None:
+        """Tell the handlers of some of the member's events to stop, if they can be told."""
+        ...
+
     def has_started(self, sent: int) -> bool:  # noqa: ARG002
         """Tell whether the member is known to have started the first `sent` events that it got."""
         return False

@@ -5,7 +5,7 @@ A request first makes a `Plan`, and then writes it. An event that no group has s
 each group that has not started it. The open queues give the events up at once, and a queue that
 opens before the commit does so when it opens.
 
-A withdrawal may also stop waiting retries. An erasure withdraws events everywhere, even if they
+A withdrawal may also stop waiting retries, and running attempts (`stops.py`). An erasure withdraws events everywhere, even if they
 have started.
 
 After a reset, and on a new leader until all members have reported their leases, consumers may hold
@@ -16,7 +16,7 @@ timeout.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -26,7 +26,7 @@ import trio
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.delivering.grace import maybe_leased
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.node.partition.stored.records import Run, SettleReason
+from chronosdb.node.partition.stored.records import STOP_REQUEST, Run, SettleReason
 from chronosdb.node.partition.views.outcomes import Mark, by_group
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
@@ -39,7 +39,7 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 _RUNS_PER_RECORD: Final = 4096
 #: A group's part of a record, besides its name and its runs.
 _PART_BYTES: Final = 20
-_GIVEN_UP: Final = {SettleReason.WITHDRAWN, SettleReason.STOPPED}
+_GIVEN_UP: Final = {SettleReason.WITHDRAWN, SettleReason.STOPPED, STOP_REQUEST}
 _WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReason.WITHDRAWN}
 
 
@@ -53,6 +53,13 @@ class Plan:
     by_group: dict[tuple[str, SettleReason], RunSet] = field(default_factory=dict)
     #: The positions that some group had already given up in an earlier withdrawal.
     earlier: RunSet = field(default_factory=RunSet)
+    #: The running events that each group is to stop, and the user who asks for that.
+    stops: dict[str, RunSet] = field(default_factory=dict)
+    user: str = ""
+
+    def __bool__(self) -> bool:
+        """Tell whether the plan changes anything."""
+        return bool(self.everywhere or self.by_group or self.stops)
 
     @property
     def nbytes(self) -> int:
@@ -60,6 +67,7 @@ class Plan:
         parts = [
             ("", self.everywhere),
             *((name, runs) for (name, _), runs in self.by_group.items()),
+            *((name + self.user, runs) for name, runs in self.stops.items()),
         ]
         return sum(_PART_BYTES + len(name.encode()) + 16 * len(runs) for name, runs in parts)
 
@@ -113,13 +121,16 @@ class Withdrawals:
 
     def untouched(self, name: str, start: int, stop: int) -> list[Run]:
         """Return the positions in `[start, stop)` that wait for their first delivery to a group."""
-        if (queue := self._dispatcher.queue(name)) is not None:
-            return queue.untouched(start, stop)
         saved = self._state.groups[name]
-        runs = RunSet(saved.cursor.unsettled(start, stop))
-        for position in saved.retries.following(start, stop - start)["position"].tolist():
-            runs.remove(position, position + 1)
-        return list(runs)
+        if (queue := self._dispatcher.queue(name)) is not None:
+            runs = RunSet(queue.untouched(start, stop))
+        else:
+            runs = RunSet(saved.cursor.unsettled(start, stop))
+            for position in saved.retries.following(start, stop - start)["position"].tolist():
+                runs.remove(position, position + 1)
+        for run in saved.stopping.overlaps(start, stop):  # These have run, under an earlier leader.
+            runs.remove(*run)
+        return list(iter(runs))
 
     def plan(
         self, positions: RunSet, ack_timeout_ms: Callable[[str], int], exempt: Collection[str]
@@ -162,7 +173,7 @@ class Withdrawals:
         due = RunSet()
         for start, stop in positions:
             for position, _, due_ms, _ in following(start, stop - start).tolist():
-                if position < stop:
+                if position < stop and position not in self._state.groups[name].stopping:
                     (due if due_ms <= now_ms else waiting).add(position, position + 1)
         self._check_leases(name, due, ack_timeout_ms)
         plan.add(name, SettleReason.STOPPED, [*waiting, *due])
@@ -177,6 +188,25 @@ class Withdrawals:
         for mark in self._state.outcomes.marks(position, position + 1):
             if mark.group == name and mark.tag in _GIVEN_UP:
                 plan.earlier.add(position, position + 1)
+
+    def stop_running(self, plan: Plan, name: str, positions: RunSet) -> None:
+        """Add to a plan the `positions` that a group has not finished, and does not give up."""
+        saved = self._state.groups[name]
+        queue = self._dispatcher.queue(name)
+        running = RunSet(
+            (position, position + 1)
+            for run in positions
+            for unsettled in saved.cursor.unsettled(*run)
+            for position in range(*unsettled)
+            if queue is None or queue.is_open(position, position + 1)
+        )
+        for given_up in (plan.by_group.get((name, reason), ()) for reason in SettleReason):
+            for run in given_up:
+                running.remove(*run)
+        for run in _common(running, saved.stopping):
+            running.remove(*run)
+        if running:
+            plan.stops[name] = RunSet([*running, *plan.stops.get(name, ())])
 
     def plan_erasure(self, positions: RunSet, exempt: Collection[str]) -> Plan:
         """Plan to withdraw `positions` everywhere, even if started, except in `exempt` groups."""
@@ -207,19 +237,32 @@ class Withdrawals:
             for group, runs in opened if error is None else ():
                 for run in runs:
                     group.queue.commit(*run)
+            self._tell(plan.stops if error is None else {})
             self._dispatcher.wake()
             done.set(error)
 
         parts = [(name, groups[name], why, runs) for (name, why), runs in plan.by_group.items()]
-        self._committer.submit(proposals.withdraw(plan.everywhere, parts, written))
+        stops = [(name, groups[name], runs) for name, runs in plan.stops.items()]
+        self._committer.submit(
+            proposals.withdraw(plan.everywhere, parts, written, stops, plan.user)
+        )
         self._writing = (plan, done)
         self._dispatcher.withdrawing = plan.everywhere
         for group, runs in opened:
             for start, stop in runs:
                 group.queue.ack(start, stop, stop)
+        for name, runs in plan.stops.items():
+            if self._dispatcher.queue(name) is not None:
+                self._dispatcher.group(name).stop(runs)
         self._resume()
         if (error := await done.get()) is not None:
             raise error
+
+    def _tell(self, stops: Mapping[str, RunSet]) -> None:
+        """Tell the members of a stop, now that no crash can undo it."""
+        for name, runs in stops.items():
+            if (group := self._dispatcher.opened_group(name)) and group.stops is not None:
+                group.stops.tell(group.stops.within(runs))
 
     def _resume(self) -> None:
         """Resume deliveries to the groups that were held for the withdrawal."""
@@ -253,6 +296,8 @@ class Withdrawals:
         for (name, reason), own in self._writing[0].by_group.items() if self._writing else ():
             if name == group.name:
                 group.skip(own, reason)
+        if self._writing and group.name in self._writing[0].stops:
+            group.stop(self._writing[0].stops[group.name])
         runs = self._dispatcher.withdrawn(group.saved.cursor.low, self._committer.end_position)
         for at in range(0, len(runs), _RUNS_PER_RECORD):
             group.skip(runs[at : at + _RUNS_PER_RECORD], SettleReason.WITHDRAWN)

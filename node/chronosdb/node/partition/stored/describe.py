@@ -71,12 +71,17 @@ def _describe_events(record: Record) -> dict[str, Any] | None:
     return None
 
 
+def _describe_settle(body: records.Settle) -> dict[str, Any]:
+    if body.reason == records.STOP_REQUEST:
+        return {"kind": "stop", "group": body.group, "runs": body.pairs, "user": body.user}
+    reason = SettleReason(body.reason).name.lower()
+    return {"kind": "settle", "group": body.group, "reason": reason, "runs": body.pairs}
+
+
 def _describe_control(record: Record) -> dict[str, Any] | None:
     match record.kind:
         case Kind.SETTLE:
-            body = records.read_settle(record)
-            reason = SettleReason(body.reason).name.lower()
-            return {"kind": "settle", "group": body.group, "reason": reason, "runs": body.pairs}
+            return _describe_settle(records.read_settle(record))
         case Kind.RETRY:
             retries = records.read_retries(record)
             rows = [row._asdict() for row in retries.rows]

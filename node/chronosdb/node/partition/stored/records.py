@@ -7,7 +7,7 @@ kind     code body                                                         heade
 ======== ==== ============================================================ =====================
 PUBLISH  1    an EventBatch (docs/protocol.md); no due time is NOW         offsets = events
 FIRE     2    i64 offsets, then i64 due times, in (due, offset) order      positions = offsets
-SETTLE   3    msgpack [group, reason, i64 (start, stop) position pairs]
+SETTLE   3    msgpack [group, reason, i64 (start, stop) position pairs, user]
 RETRY    4    msgpack [group, i64 positions, u16 attempts, i64 due times, u16 failures]
 GROUP    5    msgpack [group, first position]: created or reset; position -1: deleted
 EPOCH    6    msgpack [node id]: starts the leader epoch given in the header
@@ -110,6 +110,11 @@ class SettleReason(IntEnum):
     MOVED = 6
 
 
+#: The reason of a SETTLE record that only requests a stop. Its events are settled later, when their
+#: leases end; see `delivering/stops.py`. Needs feature level 6.
+STOP_REQUEST: Final = 7
+
+
 class RetryRow(NamedTuple):
     """A failed delivery: its next attempt number, retry time and failure count."""
 
@@ -119,12 +124,14 @@ class RetryRow(NamedTuple):
     failures: int
 
 
-class Settle(msgspec.Struct, frozen=True, array_like=True):
+class Settle(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The body of a SETTLE record: events that a consumer group is done with, and why."""
 
     group: str
     reason: int
     runs: bytes
+    #: Who has made a `STOP_REQUEST`.
+    user: str = ""
 
     @property
     def pairs(self) -> list[Run]:
@@ -268,6 +275,8 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     metadata: str = ""
     roster: RosterChange | None = None
     loans: LoanChange | None = None
+    #: The events whose stop was requested, as i64 pairs.
+    stopping: bytes | None = None
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -322,6 +331,11 @@ def move(due: Due, ts_ms: int, epoch: int) -> Draft:
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
     """Build a SETTLE record, which lists events that a consumer group is done with."""
     return _draft(Kind.SETTLE, Settle(group, reason, pack_runs(runs)), ts_ms, epoch)
+
+
+def stop_request(group: str, runs: Iterable[Run], user: str, ts_ms: int, epoch: int) -> Draft:
+    """Build a SETTLE record that requests a stop of running events."""
+    return _draft(Kind.SETTLE, Settle(group, STOP_REQUEST, pack_runs(runs), user), ts_ms, epoch)
 
 
 def withdraw(runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.records import GroupSnapshot
+from chronosdb.node.partition.stored.records import GroupSnapshot, Run
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.loans import Loans
 from chronosdb.node.partition.views.moved import Moved
@@ -40,6 +40,8 @@ class GroupState:
     roster: Roster | None = None
     #: None unless a split has met running events.
     loans: Loans | None = None
+    #: The unsettled and borrowed events that must not start again; see `delivering/stops.py`.
+    stopping: RunSet = NO_RUNS
 
     @property
     def lent(self) -> RunSet:
@@ -56,6 +58,19 @@ class GroupState:
         elif self.loans is not None:
             for end in change.ends:
                 self.loans.end(end)
+        self._keep_stopping(self.stopping)
+
+    def request_stop(self, runs: Iterable[Run]) -> None:
+        """Apply a request to stop running events. It comes too late for those that have ended."""
+        self._keep_stopping([*self.stopping, *runs])
+
+    def _keep_stopping(self, runs: Iterable[Run]) -> None:
+        """Set `stopping` to those of `runs` that have not ended."""
+        borrowed = NO_RUNS if self.loans is None else self.loans.borrowed
+        parts = (
+            one for run in runs for one in (*self.cursor.unsettled(*run), *borrowed.overlaps(*run))
+        )
+        self.stopping = RunSet(parts) or NO_RUNS
 
     def change_roster(self, change: records.RosterChange) -> None:
         """Apply a ROSTER record."""
@@ -69,6 +84,10 @@ class GroupState:
             self.retries.drop(start, stop)
         if self.loans is not None:
             self.loans.lent.remove(start, stop)
+        if self.stopping.count:
+            for run in self.stopping.remove(start, stop):
+                for part in self.loans.borrowed.overlaps(*run) if self.loans else ():
+                    self.stopping.add(*part)
 
     def retry(self, rows: RetryRows) -> None:
         """Record retries for failed deliveries, except those already acked (guarantee I8)."""
@@ -80,6 +99,7 @@ class GroupState:
     def step_over(self, visible: Visible) -> None:
         """Give up the positions that are not `visible`, and their retries."""
         self.cursor.step_over(visible)
+        self._keep_stopping(self.stopping)
         for position in self.retries.rows()["position"].tolist():
             if position not in visible:
                 self.retries.drop(position, position + 1)
@@ -91,6 +111,7 @@ class GroupState:
             retries=RetryTable(self.retries),
             roster=self.roster and self.roster.copy(),
             loans=self.loans and self.loans.copy(),
+            stopping=self.stopping.copy() if self.stopping else NO_RUNS,
         )
 
     def snapshot(self, name: str) -> GroupSnapshot:
@@ -103,6 +124,7 @@ class GroupState:
             self.metadata,
             roster=self.roster.snapshot(name) if self.roster else None,
             loans=self.loans.snapshot(name) if self.loans else None,
+            stopping=records.pack_runs(self.stopping) or None,
         )
 
     @classmethod
@@ -117,6 +139,8 @@ class GroupState:
             state.step_over(visible)
         if written.loans is not None:
             state.change_loans(written.loans)
+        if written.stopping is not None:
+            state.request_stop(records.unpack_runs(written.stopping))
         return state
 
 
@@ -150,6 +174,16 @@ class Groups(dict[str, GroupState], View):
             self[body.group] = GroupState(
                 Cursor(body.start, self._moved.visible), since_ms=ts_ms, metadata=body.metadata
             )
+
+    def settle(self, body: records.Settle) -> None:
+        """Apply a SETTLE record, unless its group is unknown."""
+        if (group := self.get(body.group)) is None:
+            return
+        if body.reason == records.STOP_REQUEST:
+            group.request_stop(body.pairs)
+        else:
+            for start, stop in body.pairs:
+                group.settle(start, stop)
 
     def retry(self, retries: records.Retries) -> None:
         """Apply a RETRY record, unless its group is unknown."""

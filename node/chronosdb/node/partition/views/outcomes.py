@@ -31,7 +31,9 @@ _ROWS: Final = b"row:"
 _KEY: Final = struct.Struct(">QB")
 #: The run's first position, and the LSN of its record.
 _VALUE: Final = struct.Struct("<qq")
-#: Tags from this on are failures, and lower ones are a `SettleReason`. The first `FAILURES_KEPT`
+#: A stop's row goes on with the log time of its request, and then the name of its user.
+_STOP: Final = struct.Struct("<q")
+#: Tags from this on are failures, and lower ones the reason of a SETTLE record. The first `FAILURES_KEPT`
 #: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
 _FAILURE_TAG: Final = 16
 
@@ -44,6 +46,14 @@ class Mark(NamedTuple):
     stop: int
     tag: int
     lsn: int
+    detail: bytes = b""
+
+    @property
+    def stop_request(self) -> tuple[int, str] | None:
+        """The log time and the user, if this marks a request to stop a running event."""
+        if self.tag != records.STOP_REQUEST:
+            return None
+        return _STOP.unpack_from(self.detail)[0], self.detail[_STOP.size :].decode()
 
     @property
     def is_failure(self) -> bool:
@@ -124,7 +134,22 @@ class Outcomes(View):
             runs = [(at, at + 1) for run in runs for at in range(*run)]
         self.mark(note.group, runs, tag, record.lsn, first)
 
-    def mark(self, group: str, runs: Iterable[Run], tag: int, lsn: int, first: int) -> None:
+    def settle(self, body: records.Settle, record: Record, first: int) -> None:
+        """Apply a SETTLE record that is not an ack; see `mark` for `first`."""
+        is_stop = body.reason == records.STOP_REQUEST
+        detail = _STOP.pack(record.ts_ms) + body.user.encode() if is_stop else b""
+        self.mark(body.group, body.pairs, body.reason, record.lsn, first, detail=detail)
+
+    def mark(
+        self,
+        group: str,
+        runs: Iterable[Run],
+        tag: int,
+        lsn: int,
+        first: int,
+        *,
+        detail: bytes = b"",
+    ) -> None:
         """Add rows for `runs`. The positions below `first` are deleted, and need none."""
         name = group.encode()
         for start, stop in runs:
@@ -133,7 +158,7 @@ class Outcomes(View):
                 block = at // BLOCK
                 end = min(stop, (block + 1) * BLOCK)
                 key = _ROWS + _KEY.pack(end - 1, tag) + name
-                self._fresh.setdefault(block, {})[key] = _VALUE.pack(at, lsn)
+                self._fresh.setdefault(block, {})[key] = _VALUE.pack(at, lsn) + detail
                 at = end
 
     def start_of(self, group: str) -> int:
@@ -152,14 +177,14 @@ class Outcomes(View):
         found = []
         for key, value in rows.items():
             (last, tag) = _KEY.unpack_from(key, len(_ROWS))
-            (first, lsn) = _VALUE.unpack(value)
+            (first, lsn) = _VALUE.unpack_from(value)
             group = key[len(_ROWS) + _KEY.size :].decode()
             if (
                 first < stop
                 and start <= last
                 and (of_all or lsn >= self._created_at.get(group, (0, 0))[0])
             ):
-                found.append(Mark(group, first, last + 1, tag, lsn))
+                found.append(Mark(group, first, last + 1, tag, lsn, value[_VALUE.size :]))
         return sorted(found, key=lambda mark: mark.lsn)
 
     def begin_checkpoint(self, cut: Cut) -> Changes:

@@ -281,12 +281,9 @@ class PartitionState:
         match record.kind:
             case Kind.SETTLE:
                 body = records.read_settle(record)
-                if (group := self.groups.get(body.group)) is not None:
-                    for start, stop in body.pairs:
-                        group.settle(start, stop)
+                self.groups.settle(body)
                 if body.reason and body.reason != SettleReason.MOVED:
-                    first = self.trimmed_position
-                    self.outcomes.mark(body.group, body.pairs, body.reason, record.lsn, first)
+                    self.outcomes.settle(body, record, self.trimmed_position)
             case Kind.RETRY:
                 self.groups.retry(records.read_retries(record))
             case Kind.ROSTER:

@@ -145,8 +145,7 @@ class Counters:
 
     def _count_body(self, record: Record, visible: Visible) -> None:
         match record.kind:
-            case Kind.SETTLE:
-                settle = records.read_settle(record)
+            case Kind.SETTLE if (settle := records.read_settle(record)).reason in _REASONS:
                 runs = memoryview(settle.runs).cast("q")
                 self.settled[_REASONS[settle.reason]] += (
                     visible.total(settle.pairs) if visible.end else sum(runs[1::2]) - sum(runs[::2])

@@ -397,11 +397,14 @@ def withdraw(
     everywhere: RunSet,
     by_group: Sequence[tuple[str, GroupState, SettleReason, RunSet]],
     outcome: Outcome,
+    stops: Sequence[tuple[str, GroupState, RunSet]] = (),
+    user: str = "",
 ) -> WriteProposal:
     """Build a proposal that withdraws fired events, in one atomic record.
 
     The positions in `everywhere` are withdrawn from all groups. Each entry of `by_group` settles
-    more positions in one group, unless that group is reset or deleted first.
+    more positions in one group, unless that group is reset or deleted first. Likewise, each of
+    `stops` requests a stop of running events, in the name of `user`.
     """
 
     def draft(staging: Staging) -> Draft | None:
@@ -412,9 +415,15 @@ def withdraw(
             for name, state, reason, runs in by_group
             if staging.is_current(name, state)
         ]
+        parts += [
+            records.stop_request(name, runs, user, *when)
+            for name, state, runs in stops
+            if staging.is_current(name, state)
+        ]
         return records.atomic(parts) if parts else None
 
     nbytes = sum(4 * _OVERHEAD + 16 * len(runs) for *_, runs in by_group)
+    nbytes += sum(4 * _OVERHEAD + len(user) + 16 * len(runs) for *_, runs in stops)
     return WriteProposal(draft, outcome, _OVERHEAD + 16 * len(everywhere) + nbytes)
 
 

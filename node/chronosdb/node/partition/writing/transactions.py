@@ -281,6 +281,6 @@ def _end_loans(staging: Staging, inputs: Inputs) -> list[Draft]:
 def _lease_lost(window_ms: int) -> LeaseLost:
     return LeaseLost(
         "the transaction was not committed, because this consumer no longer holds the event's lease;"
-        " the event is delivered again unless it has been settled",
+        " the event is delivered again unless it has been settled or stopped",
         details={"dedup_window_ms": window_ms},
     )

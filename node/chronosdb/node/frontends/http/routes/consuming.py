@@ -153,6 +153,12 @@ class Extension(Leases):
     lease: Duration
 
 
+class Stopping(Output):
+    """The extended leases whose jobs are to stop. Release each once its work has ended."""
+
+    stop: list[str]
+
+
 @routes.post(GROUP + "/pull", timeout_s=MAX_WAIT_MS / 1000 + 30)
 async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliveries:
     """Lease due events, creating the group if necessary."""
@@ -227,10 +233,14 @@ async def release(call: Call, topic: Name, group: Name, body: Release) -> None:
 
 
 @routes.post(GROUP + "/extend")
-async def extend(call: Call, topic: Name, group: Name, body: Extension) -> None:
-    """Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts."""
+async def extend(call: Call, topic: Name, group: Name, body: Extension) -> Stopping | None:
+    """Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts.
+
+    The status is 200 instead of 204 if some jobs are to stop. A 409 lists those in `details.stop`.
+    """
     ms = span_ms("lease", body.lease, limits.MAX_EXTEND_MS)
-    await _settle(call, topic, group, body, "extend", ms=ms)
+    stopping = await _settle(call, topic, group, body, "extend", ms=ms)
+    return Stopping(stopping) if stopping else None
 
 
 async def _settle(
@@ -243,8 +253,8 @@ async def _settle(
     ms: int | None = None,
     reason: str = "",
     **fields: Any,
-) -> None:
-    """Send a `SettleLeases` with these `fields` to each partition concerned."""
+) -> list[str]:
+    """Send a `SettleLeases` with these `fields` to each partition; return the receipts to stop."""
     call.require(Action.CONSUME, topic, group)
     if isinstance(body, Leases) and body.worker is not None:
         fields |= {"worker": _info(body.worker), "cooperative": bool(body.worker.cooperative)}
@@ -253,6 +263,7 @@ async def _settle(
         partition, lease = _parse(topic, group, receipt)
         leases[partition][lease] = receipt
     lost: list[str] = []
+    stopping: list[str] = []
 
     async def settle(index: int) -> None:
         request = SettleLeases(
@@ -263,7 +274,8 @@ async def _settle(
             ended = await call.session.settle_leases(request)
         else:
             ended = await call.retry(call.session.settle_leases, request)
-        lost.extend(leases[index][lease] for lease in ended)
+        lost.extend(leases[index][lease] for lease in ended.leases)
+        stopping.extend(leases[index][lease] for lease in ended.stopping)
 
     await each(leases, settle)
     if lost:
@@ -271,8 +283,9 @@ async def _settle(
             f"{len(lost)} of the leases ended earlier, by an ack, a nack, the ack timeout, a"
             " group reset, a restore or the end of a failover's grace period; the request was"
             " applied to the others",
-            details={"lost": sorted(lost)},
+            details={"lost": sorted(lost)} | ({"stop": sorted(stopping)} if stopping else {}),
         )
+    return sorted(stopping)
 
 
 def _serial(body: PullOptions | Departure) -> Serial | None:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, cast
 
+from chronosdb.common import bulk
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -58,11 +59,13 @@ class TargetLookup(Lookup, kw_only=True):
 class Cancellation(Keyed):
     """The event's key, if known. `queued` also withdraws a due event that no handler has started.
 
-    `retries` does the same, and also stops a retry that waits.
+    `retries` does the same, and also stops a retry that waits. `running` also stops the attempts
+    that are running.
     """
 
     queued: bool = False
     retries: bool = False
+    running: bool = False
 
 
 class TargetCancellation(Cancellation, kw_only=True):
@@ -97,15 +100,16 @@ async def cancel_event(
     call: Call, topic: Name, message_id: MessageId, query: Cancellation
 ) -> Changed:
     """Cancel a pending event, or withdraw a `queued` one. The status is 409 if it is too late."""
-    kind = m.WithdrawRetries if query.retries else m.Withdraw
+    kind = bulk.withdrawal(queued=query.queued, retries=query.retries, running=query.running)
 
     async def withdraw(*event: Any, **options: Any) -> Outcome:
+        assert kind is not None
         return cast("Outcome", (await call.session.on_leader(kind(0, *event, **options))).outcome)
 
-    cancel = withdraw if query.queued or query.retries else call.session.cancel
+    cancel = withdraw if kind else call.session.cancel
     outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
-        too_late = "been started" if query.queued or query.retries else "fired"
+        too_late = "ended" if query.running else "been started" if kind else "fired"
         raise _too_late(message_id, f"has already {too_late}", outcome)
     return Changed(message_id, outcome)
 

@@ -77,12 +77,13 @@ class Selection(TimeRange):
 class BulkCancellation(Selection):
     """A selection of pending events. `queued` adds the due ones that no handler has started.
 
-    `retries` adds those, and the events that wait for a retry. To continue a cancel, pass its
-    `cancel_id` with the cursor.
+    `retries` adds those, and the events that wait for a retry. `running` also stops the attempts
+    that are running. To continue a cancel, pass its `cancel_id` with the cursor.
     """
 
     queued: bool = False
     retries: bool = False
+    running: bool = False
     cancel_id: str | None = None
 
 
@@ -191,7 +192,13 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Cancelled:
     """Cancel the matching pending events. With `dry_run`, only count them."""
     return await _cancel(
-        call, topic, body, queued=body.queued, retries=body.retries, cancel_id=body.cancel_id
+        call,
+        topic,
+        body,
+        queued=body.queued,
+        retries=body.retries,
+        running=body.running,
+        cancel_id=body.cancel_id,
     )
 
 
@@ -202,11 +209,12 @@ async def _cancel(
     *,
     queued: bool = False,
     retries: bool = False,
+    running: bool = False,
     cancel_id: str | None = None,
 ) -> Cancelled:
     cancel_id = call.random.randbytes(16).hex() if cancel_id is None else check_cancel_id(cancel_id)
     partitions = await call.partitions(Action.CHANGE, topic)
-    listing: Listing[Any] = _WITHDRAWING if queued or retries else _LISTING
+    listing: Listing[Any] = _WITHDRAWING if queued or retries or running else _LISTING
     period = CancelPeriod()
     count, cursor = await bulk.cancel(
         call.session.on_leader,
@@ -214,6 +222,7 @@ async def _cancel(
         _filter(call, topic, body),
         queued=queued,
         retries=retries,
+        running=running,
         dry_run=body.dry_run,
         cancel_id=cancel_id,
         period=period,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
 from msgspec import Meta
 
@@ -74,12 +74,17 @@ class GroupEventPage(Output):
 
 
 class GroupEventQuery(Input):
-    """The state to list (by default, both), and the page to return."""
+    """The state to list (by default, both), the order, and the page to return."""
 
     state: ActiveState | None = None
+    order: Literal["due", "longest"] = "due"
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
+
+    def __post_init__(self) -> None:
+        if self.order == "longest" and self.state != "running":
+            raise InvalidArgument("order=longest needs state=running")
 
 
 class RetrySelection(Input):
@@ -113,7 +118,11 @@ async def get_story(call: Call, topic: Name, query: TargetLookup) -> Story:
 async def list_group_events(
     call: Call, topic: Name, group: Name, query: GroupEventQuery
 ) -> GroupEventPage:
-    """List the events that a group is running or will retry, earliest due time first."""
+    """List the events that a group is running or will retry, earliest due time first.
+
+    With `order=longest`, return the `limit` jobs that have run longest. `next` is then null unless
+    the time ran out before all had been compared.
+    """
     partitions = await call.partitions(Action.READ, topic)
     rows = min(share(query.limit, partitions)[0], MAX_GROUP_EVENTS)
 
@@ -141,7 +150,22 @@ async def list_group_events(
             chunk.rows.append(Row(batch.due[i], positions[i] + 1, nbytes, partial(event, i)))
         return chunk
 
-    return GroupEventPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+    events, cursor = await _LISTING.page(call, partitions, read, query.cursor, query.limit)
+    if query.order == "longest":
+        # Keep as many as one page has held, which also bounds the size of their payloads.
+        most = max(len(events), 1) if cursor else query.limit
+        while cursor and call.has_time:
+            more, cursor = await _LISTING.page(
+                call, range(call.partition_count), read, cursor, query.limit
+            )
+            events = sorted([*events, *more], key=_started_ts)[:most]
+        events.sort(key=_started_ts)
+    return GroupEventPage(events, cursor)
+
+
+def _started_ts(event: GroupEvent) -> int:
+    """Order running jobs. One whose start is unknown has run since before a split."""
+    return event.outcome["started_ts"] or 0
 
 
 @routes.post(GROUP + "/retry")

@@ -65,6 +65,12 @@ const STOP = {
   isFinal: true,
   effect: "No group retries it, and groups that have not started it never get it.",
 };
+const STOP_RUNNING = {
+  ...STOP,
+  effect: "Its running handlers are told to stop, in every group, and it never starts again.",
+};
+/** The dialog for each option of a cancel that reaches fired events. */
+const REACHES = { queued: WITHDRAW, retries: STOP, running: STOP_RUNNING };
 const CANCEL = {
   verb: "Cancel",
   done: "Cancelled",
@@ -300,17 +306,17 @@ function restoreAll(topic, { start, end, key }) {
   return start && restoreButton("Restore all", topic, subject, { since: start, until: end, key });
 }
 
-/** Return a button that withdraws the `chosen` events, and with `retries` stops their retries. */
-const withdrawButton = (label, topic, subject, chosen, retries = false) =>
+/** Return a button that withdraws the `chosen` events. `reach` is a key of `REACHES`. */
+export const withdrawButton = (label, topic, subject, chosen, reach = "queued") =>
   button(
     label,
     (press) =>
       confirm({
-        ...(retries ? STOP : WITHDRAW),
+        ...REACHES[reach],
         noun: "event",
         subject,
         ...eachRow(chosen(press.target), (event) =>
-          request("DELETE", targetOf(topic, event, retries ? { retries } : { queued: true })),
+          request("DELETE", targetOf(topic, event, { [reach]: true })),
         ),
       }),
     "danger",
@@ -336,6 +342,7 @@ export async function event(params) {
     (await fetchEvent(topic, params));
   const isQueued = found.groups?.some(({ state }) => state === "waiting");
   const isRetrying = found.groups?.some(({ state }) => state === "retrying");
+  const isRunning = found.groups?.some(({ state, stop_ts }) => state === "running" && !stop_ts);
   const tools = actions("", (change) => ({
     subject: `${id} in ${topic}`,
     run: (_resume, fields) => changeOne(topic, found, change(fields)),
@@ -346,7 +353,8 @@ export async function event(params) {
       ["Event in ", link(topic, "events", { topic })],
       found.state === "pending" && tools,
       isQueued && withdrawButton("Withdraw", topic, `${id} in ${topic}`, () => [found]),
-      isRetrying && withdrawButton("Stop retries", topic, `${id} in ${topic}`, () => [found], true),
+      isRetrying && withdrawButton("Stop retries", topic, `${id} in ${topic}`, () => [found], "retries"),
+      isRunning && withdrawButton("Stop job", topic, `${id} in ${topic}`, () => [found], "running"),
     ),
     h("div.story", {}, story(topic, found)),
     details(

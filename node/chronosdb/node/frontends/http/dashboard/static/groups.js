@@ -61,7 +61,7 @@ export async function groups(params) {
     ["Mode", (row) => row.mode],
     ["Status", status],
     counts("Members", "members"),
-    counts("Running", "leased"),
+    counts("In flight", "leased"),
     counts("Retrying", "retrying"),
     ["Dead", deadLink, "number"],
     counts("Lag", "lag"),

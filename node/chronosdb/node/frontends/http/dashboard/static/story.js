@@ -23,6 +23,7 @@ const OUTCOMES = {
   expired: ["expired", "warn"],
   running: ["running", "info"],
   waiting: ["waiting", "info"],
+  stopped: ["stopped", "plain"],
   withdrawn: ["withdrawn", "plain"],
   acked: ["acked", "good"],
 };
@@ -30,6 +31,7 @@ const SENTENCES = {
   acked: "The group has handled it.",
   expired: "It expired before the group handled it.",
   withdrawn: "It was withdrawn before its next attempt.",
+  stopped: "It was stopped while it ran.",
   skipped: "The group started, or was reset, after it fired.",
   finished: "The group has finished with it. The outcome was not recorded.",
 };
@@ -43,6 +45,14 @@ const whyWaiting = (outcome) => {
   if (outcome.key_limited) return LIMITED;
   return Boolean(outcome.held_by) && ` The group is held by: ${outcome.held_by}.`;
 };
+const stopRequest = ({ state, stop_ts, stopped_by }) =>
+  stop_ts && [
+    " ",
+    h("bdi", {}, stopped_by),
+    " asked to stop it ",
+    fromNow(stop_ts),
+    state === "acked" ? ", but the handler finished first." : ".",
+  ];
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
 
 /** Show an event's state. That of a fired one is the outcome that needs attention most. */
@@ -68,7 +78,7 @@ export function story(topic, event) {
         outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
-      h("p.sentence", {}, sentence(outcome), whyWaiting(outcome)),
+      h("p.sentence", {}, sentence(outcome), whyWaiting(outcome), stopRequest(outcome)),
       h(
         "div",
         {},

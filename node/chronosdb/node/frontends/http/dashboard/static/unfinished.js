@@ -3,9 +3,13 @@
 import { get, path } from "./api.js";
 import { PREVIEW_BYTES, eventLink, preview } from "./content.js";
 import { h } from "./dom.js";
+import { withdrawButton } from "./events.js";
 import { selectable } from "./selection.js";
 import { retryButton, workerName } from "./story.js";
-import { card, failure, fromNow, link, linkButton, mono, muted, pager, table } from "./widgets.js";
+import { badge, card, failure, fromNow, link, linkButton, mono, muted, pager, table } from "./widgets.js";
+
+/** The most running jobs that are shown. */
+const LONGEST = 200;
 
 /** The refusal for the page's parameters. Repeating that request would only fill the audit log. */
 const refusals = new WeakMap();
@@ -24,24 +28,35 @@ export async function unfinished(params, counts) {
 
 async function listOf(params, state, count) {
   const { topic, name, cursor } = params;
+  const isRetrying = state === "retrying";
+  const limit = params.state ? 50 : 5;
   const page = await get(path`/topics/${topic}/groups/${name}/events`, {
     state,
     cursor,
-    limit: params.state ? 50 : 5,
     max_payload: PREVIEW_BYTES,
+    // The longest jobs are chosen among all, and a large page needs the fewest rounds for that.
+    ...(isRetrying ? { limit } : { order: "longest", limit: LONGEST }),
   });
+  const hasMore = Boolean(page.next) || (!params.state && page.events.length > limit);
+  if (!params.state) page.events.splice(limit);
   // An event may have moved on while it was being listed.
   const rows = page.events.filter(({ outcome }) => outcome.state === state);
   const id = ["Id", (event) => eventLink(topic, event)];
   const attempt = ["Attempt", ({ outcome }) => outcome.attempt, "number"];
   const retry = (label, subject, select) => retryButton(label, topic, name, subject, select, count);
+  const stop = (event) =>
+    event.outcome.stop_ts
+      ? badge("stopping", "warn")
+      : withdrawButton("Stop", topic, `${event.message_id} in ${topic}`, () => [event], "running");
   const running = () =>
     table(rows, [
       id,
       attempt,
       ["Worker", ({ outcome }) => workerName(outcome.worker)],
+      ["Started", ({ outcome }) => outcome.started_ts && fromNow(outcome.started_ts)],
       ["Was due", (event) => fromNow(event.schedule_ts)],
       ["Payload", preview, "rest"],
+      ["", stop, "actions"],
     ]);
   const retrying = () =>
     selectable(
@@ -64,7 +79,6 @@ async function listOf(params, state, count) {
           ids: ticked(pressed).map((event) => event.message_id),
         })),
     );
-  const isRetrying = state === "retrying";
   return card(
     [isRetrying ? "Retrying" : "Running", !rows.length && muted("none")],
     [
@@ -76,6 +90,6 @@ async function listOf(params, state, count) {
     rows.length > 0 && (isRetrying ? retrying() : running()),
     params.state
       ? pager("group", params, page.next)
-      : page.next && h("div.pager", {}, link("Show all", "group", { topic, name, state })),
+      : hasMore && h("div.pager", {}, link("Show all", "group", { topic, name, state })),
   );
 }

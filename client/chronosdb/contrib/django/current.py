@@ -1,0 +1,19 @@
+"""Gives a running task its event, so that it can ask whether it is to stop."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Final
+
+from chronosdb.client.sync import SyncDelivery
+
+#: The worker gives each call a context of its own.
+RUNNING: Final = ContextVar[SyncDelivery | None]("chronosdb.django.event", default=None)
+
+
+def current_event() -> SyncDelivery | None:
+    """Return the event of the running task, or None if `chronos_worker` is not running one.
+
+    Use its `stop_requested` and `wait_for_stop`, and leave its ack to the worker.
+    """
+    return RUNNING.get()
