@@ -12,6 +12,7 @@ from pathlib import Path
 
 from django.db import connection
 
+from chronosdb.contrib.django import current_event
 from tests.contrib.django_site import FRAMEWORK
 
 task = import_module(FRAMEWORK).task
@@ -63,6 +64,11 @@ def hold(folder):
         runs.write("x")
     while not Path(folder, "go").exists():
         time.sleep(0.01)
+
+
+@task
+def stoppable():
+    return current_event().wait_for_stop(600)
 
 
 @task

@@ -102,6 +102,15 @@ def test_a_task_that_kills_its_process_is_requeued(shop):
     assert result_of(shop.send("fatal")) == "second try"
 
 
+def test_a_terminated_task_does_not_return(shop, db, name):
+    task = shop.send("blocked", name)
+    until(lambda: shop.times(name))
+    task.revoke(terminate=True)
+    until(lambda: task.state == "REVOKED")
+    until(lambda: db.story("celery", task.id).of("celery").state == "acked")
+    assert len(shop.times(name)) == 1
+
+
 def test_a_rejected_task_is_a_dead_letter(shop, db):
     task_id = shop.send("rejected").id
     until(lambda: task_id in [letter.message_id for letter in db.dlq.list("celery")])

@@ -131,6 +131,14 @@ class TestWithOneWorker:
         assert finished(running).attempts == 1
 
     @pytest.mark.usefixtures("worker")
+    def test_a_task_that_is_stopped_fails(self, jobs, db):
+        result = reaches(jobs.stoppable.enqueue(), "RUNNING")
+        db.cancel("shared.default", result.id, running=True)
+        assert finished(result).status == "FAILED"
+        assert "the task was stopped" in result.errors[-1].traceback
+        until(lambda: db.story("shared.default", result.id).groups[0].state == "stopped")
+
+    @pytest.mark.usefixtures("worker")
     def test_async_tasks_and_contexts(self, jobs):
         from asgiref.sync import async_to_sync  # noqa: PLC0415 - part of Django
 

@@ -88,6 +88,13 @@ def test_a_call_that_blocks_its_process_keeps_only_its_own_event():
     check("shared", [*publish(jobs("a", 1, 15, "block") + jobs("b", 9, 0.03))], [WORKER] * 2)
 
 
+@pytest.mark.parametrize("kind", ["async", "def", "pull"])
+def test_a_stopped_job_keeps_its_key_until_its_handler_has_ended(kind):
+    batch = [Job("a.0", "a", 20, "transact"), Job("a.1", "a", 0.2)]
+    steps = [*publish(batch), ("wait", 0.5), ("stop", batch[0], False)]
+    check("keyed", steps, [Consumer(kind)] * 2)
+
+
 def test_a_program_shrinks_to_the_step_that_breaks_a_rule():
     cause = "pause", 7, 1  # There is no such group.
     steps = [*publish(jobs("a", 2)), ("audit",), cause, ("wait", 1), ("update_topic",)]

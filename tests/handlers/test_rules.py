@@ -144,6 +144,15 @@ def test_a_stopped_job_holds_its_key_until_it_ends_and_leaves_nothing(history, r
     assert broken(*history) == rules
 
 
+@pytest.mark.parametrize(("next_s", "is_broken"), [(20, True), (26.5, False)])
+def test_a_leaving_worker_holds_its_key_for_its_grace_period(next_s, is_broken):
+    program, history = case(
+        [(replace(_LONG, seconds=27), 0), (_NEXT, next_s, 1)], "keyed", workers=2
+    )
+    history.lives[0].left_s = 1
+    assert ("key_order" in broken(program, history)) == is_broken
+
+
 def test_retrying_dead_letters_excuses_no_repeat_without_a_reset():
     job = Job("a.0", "a", 0.2, "reject")
     spans = [Span("retry_letters", (), 1, 2)]

@@ -11,6 +11,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from types import SimpleNamespace
+from urllib.parse import urlencode
 
 import pytest
 
@@ -652,3 +653,21 @@ def test_the_cluster_has_a_row_for_each_machine(page, site):
     cells = row.get_by_role("cell").all_inner_texts()
     assert cells[:4] == ["m1", "alive", "2", "r1"]
     assert cells[-1] == "4"
+
+
+def test_see_the_running_jobs_and_stop_one(page, site):
+    site.db.create_topic("exports")
+    for name in (MARKUP, "second", "buffered"):
+        site.db.publish("exports", "all orders", message_id=name)
+    with site.db.consume("exports", group="g", mode="shared") as events:
+        with events.receive(30) as first, events.receive(30) as second:
+            log_in(page, "group?topic=exports&name=g")
+            rows = page.locator("tr", has=page.get_by_role("button", name="Stop", exact=True))
+            rows.first.wait_for()
+            assert rows.locator("a").all_inner_texts() == [MARKUP, "second"]
+            act(page, "Stop", "Stop 1 event?", "stopping")
+            page.screenshot(path="/tmp/s3/a-scratch/group.png")
+            assert (first.wait_for_stop(10), second.stop_requested) == (True, False)
+        page.goto("#/event?" + urlencode({"topic": "exports", "id": MARKUP}))
+        see(page, "admin asked to stop it")
+        page.screenshot(path="/tmp/s3/a-scratch/story.png")

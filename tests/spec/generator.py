@@ -108,7 +108,7 @@ THEMES = (
     Theme("supersede replace cancel late_burst nack receive", {"max_attempts": 12}, later=0.2),
     Theme("limit_pending replace keep advance", {"partitions": 1}, via="transaction", later=0.9),
 )
-STOPPING = Theme("cancel cancel_where receive restart transact release ack", later=0.1)
+STOPPING = Theme("publish cancel receive restart transact release", later=0.1)
 
 
 class Generator:
@@ -305,7 +305,7 @@ class Generator:
     def _reach(self):
         reach = self._pick("pending", "queued", "retries")
         if self._theme is STOPPING:
-            return self._pick(reach, "running", "running")
+            return self._pick(reach, "running", "running", "running")
         return (
             "running" if reach == "retries" and self._stops.random() < self._stop_share else reach
         )
@@ -314,7 +314,14 @@ class Generator:
         reach = self._reach()
         via = self._via("transaction", "kafka") if reach == "pending" else self._via()
         place = {"partition": self._partition()} if via == "kafka" else {}
-        return {"via": via, **self._target(), "reach": reach, **place}
+        target = self._target()
+        model = self._model
+        running = [one for group in model.groups.values() for one in model.running(group)]
+        running = [one for one in running if one.content.id]
+        if self._theme is STOPPING and running and self._random.random() < 0.8:
+            event = self._pick(*running)
+            target = {"id": event.content.id, "key": event.key}
+        return {"via": via, **target, "reach": reach, **place}
 
     def _reschedule(self):
         at = self._pick(None, self._later(), self._later())

@@ -152,6 +152,31 @@ def test_stopping_retries_follows_a_retried_dead_letter():
     check(group(), publish(1), RECEIVE, nack(final=True), retry, RECEIVE, nack(hours=5), stop)
 
 
+STOP = step("cancel", via="native", id="e1", key="ann", reach="running")
+
+
+def test_a_stopped_job_does_not_commit():
+    effect = step("transact", group="g", index=0, verb="publish", id="e2", key="ann", number=2)
+    check(group(), publish(1), RECEIVE, STOP, effect)
+
+
+@pytest.mark.parametrize("consumer", ["native", "http"])
+@pytest.mark.parametrize("end", [nack(final=True), step("ack", group="g", index=0), advance(1)])
+def test_only_an_ack_ends_a_stopped_attempt_otherwise(consumer, end):
+    check(group("keyed", consumer), publish(1), publish(2), RECEIVE, STOP, AUDIT, end, STOP)
+
+
+def test_a_stop_follows_a_retried_dead_letter():
+    retry = step("handle_letter", via="native", action="retry", id="e1")
+    check(group(), publish(1), RECEIVE, nack(final=True), retry, RECEIVE, STOP, nack())
+
+
+def test_a_story_shows_a_keys_rate_before_any_consumer_has_returned():
+    limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
+    waiting = group("fair", "http"), limit, publish(1), publish(2), step("work", group="g")
+    check(*waiting, step("restart", how="stop", partition=0), AUDIT)
+
+
 def test_retries_take_their_keys_turn():
     failing = step("struggle", group="g", times=8)
     check(group("fair", "http"), publish(1), publish(2, "bob"), failing, max_attempts=20)

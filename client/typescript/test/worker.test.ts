@@ -229,6 +229,17 @@ describe("a worker", { concurrency: true }, () => {
     assert.equal(await until(() => state.codes[0]), "lease_lost");
   });
 
+  it("aborts a call that is stopped, and does not retry it", async (t) => {
+    const { db, topic } = await setUp(t, { settings: PATIENT });
+    await db.publish(topic, { id: "a", json: 1 });
+    const { state, handler } = abortable();
+    db.worker(topic, "g", handler);
+    await until(() => state.calls);
+    assert.equal(await db.cancel(topic, "a", { running: true }), "partly_cancelled");
+    assert.deepEqual((await outcome(db, topic, "a", "stopped")).failures, []);
+    assert.deepEqual(state, { calls: 1, codes: ["stopped"] });
+  });
+
   it("aborts a call whose lease the node has ended", async (t) => {
     const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: LEASE_MS } });
     await db.publish(topic, { id: "a", json: 1 });

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from chronosdb.client import sync
 from chronosdb.client.cli import consume
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
@@ -338,3 +339,15 @@ def test_the_last_server_flag_wins_and_flags_override_the_environment(
         run([*outer, "topic", "list", *inner], connect=broker.connect)
         used.append(broker.dialled)
     assert used == [("variable:1", 2.5), ("before:1", 2.5), ("after:1", 2.5)]
+
+
+def test_group_events_lists_the_running_jobs_and_cancel_stops_one(broker, chronos) -> None:
+    for name in ("first", "second", "buffered"):
+        chronos("publish orders x --id", name)
+    with sync.connect(broker._node.address) as db, db.consume("orders", group="g") as events:
+        first, second = events.receive(10), events.receive(10)
+        chronos("pending cancel orders second --running")
+        assert (second.wait_for_stop(10), first.stop_requested) == (True, False)
+        lines = chronos("group events orders g").lines
+    assert [line.split()[0] for line in lines] == ["first", "second"]
+    assert re.search(r"running, attempt 1, on .* since .* by anonymous \(.*s\)$", lines[1])

@@ -15,6 +15,8 @@ _BURST_S = 0.1
 _SPREAD_S = 1.0
 #: The nodes notice a wrong clock within this time. Until then, it can fire what it finds due.
 _MEASURE_S = 2.0
+#: A worker's default grace period.
+_GRACE_S = 25.0
 
 
 def every_job_is_done(view):
@@ -199,9 +201,9 @@ def _held_until_s(view, call):
         return call.start_s
     if plan.options.get("strict_concurrency") and "key_concurrency" in view.group.limits:
         return call.end_s
-    return min(
-        call.end_s, call.start_s + plan.timeout_s, view.history.publishes[call.job].expires_s
-    )
+    # A worker that was told to stop releases its events after its grace period, and then exits.
+    ends_s = call.end_s, call.start_s + plan.timeout_s, call.life.left_s + _GRACE_S
+    return min(*ends_s, view.history.publishes[call.job].expires_s)
 
 
 def key_order(view):

@@ -67,6 +67,8 @@ REQUESTS = [
     (m.DescribeErasure(0, "idle"), "describe topic idle"),
     (m.Withdraw(0, "idle", 0, b"a"), "change topic idle"),
     (m.WithdrawRetries(0, "idle", 0, b"a"), "change topic idle"),
+    (m.WithdrawRunning(0, "idle", 0, b"a"), "change topic idle"),
+    (m.WithdrawRunningWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (m.WithdrawRetriesWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (m.WithdrawWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (m.Subscribe(0, 1, "idle", "g", "shared", "earliest", 1), "consume group idle g"),

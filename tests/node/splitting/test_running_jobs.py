@@ -355,3 +355,35 @@ async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
             assert await received(events, LONG_S) == []
             await blocked.close()
             assert await received(events, 2) == [("job", 1)]
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+async def test_a_stop_holds_through_a_split(site, is_early):
+    async with site() as (_, db), join(db) as events:
+        job = await start(db, events)
+        if is_early:
+            await db.cancel("t", "job", running=True)
+        await split(db)
+        await publish(db, "next")
+        assert (await db.cancel("t", "job", running=True)).outcome == "partly_cancelled"
+        assert await job.wait_for_stop(1)
+        assert await received(events, LONG_S) == []
+        with pytest.raises(LeaseLost):
+            async with job.transaction() as tx:
+                tx.publish("t", b"", message_id="effect")
+        assert await received(events, 3) == [("next", 1)]
+        assert (await db.story("t", "job")).of("g").state == "stopped"
+
+
+async def test_the_stop_of_a_moved_job_outlasts_a_crash(clock):
+    async with standalone(clock, max_attempts=1) as (node, db), join(db) as events:
+        job = await start(db, events)
+        await split(db)
+        await db.cancel("t", "job", running=True)
+        await node.crash()
+        await node.start()
+        await publish(db, "next")
+        assert await received(events, LONG_S) == []
+        await job.nack()
+        assert await received(events, 3) == [("next", 1)]
+        assert [letter async for letter in db.dlq.list("t")] == []

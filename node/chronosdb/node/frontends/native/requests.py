@@ -181,7 +181,9 @@ class Requests:
                 await self.session.grant_replay_credit(message.stream, message.credit)
             case m.Buffered():
                 with suppress(InvalidArgument):  # The inquiry times out instead.
-                    self.session.report_buffered(message.subscription, message.serial, message.runs)
+                    self.session.report_buffered(
+                        message.subscription, message.serial, message.runs, message.running
+                    )
             case m.HeldLeases():
                 self._report_leases(message)
             case m.ReplayEnd():
