@@ -666,8 +666,7 @@ def test_see_the_running_jobs_and_stop_one(page, site):
             rows.first.wait_for()
             assert rows.locator("a").all_inner_texts() == [MARKUP, "second"]
             act(page, "Stop", "Stop 1 event?", "stopping")
-            page.screenshot(path="/tmp/s3/a-scratch/group.png")
-            assert (first.wait_for_stop(10), second.stop_requested) == (True, False)
+            assert first.wait_for_stop(10)
+            assert not second.stop_requested
         page.goto("#/event?" + urlencode({"topic": "exports", "id": MARKUP}))
         see(page, "admin asked to stop it")
-        page.screenshot(path="/tmp/s3/a-scratch/story.png")

@@ -345,9 +345,11 @@ def test_group_events_lists_the_running_jobs_and_cancel_stops_one(broker, chrono
     for name in ("first", "second", "buffered"):
         chronos("publish orders x --id", name)
     with sync.connect(broker._node.address) as db, db.consume("orders", group="g") as events:
-        first, second = events.receive(10), events.receive(10)
+        first = events.receive(10)
+        second = events.receive(10)
         chronos("pending cancel orders second --running")
-        assert (second.wait_for_stop(10), first.stop_requested) == (True, False)
+        assert second.wait_for_stop(10)
+        assert not first.stop_requested
         lines = chronos("group events orders g").lines
     assert [line.split()[0] for line in lines] == ["first", "second"]
     assert re.search(r"running, attempt 1, on .* since .* by anonymous \(.*s\)$", lines[1])

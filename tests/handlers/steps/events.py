@@ -73,9 +73,11 @@ async def stop(world, span, job, by_key):
         return
     topic = world.program.topic_of(job)
     if by_key and not job.is_side:
-        target, call = job.key, partial(world.db.cancel_where, topic)
+        target = job.key
+        call = partial(world.db.cancel_where, topic)
     else:
-        target, call = job, partial(world.db.cancel, topic, publish.message_id)
+        target = job
+        call = partial(world.db.cancel, topic, publish.message_id)
     await _change(world, "cancel", target, partial(call, key=job.key, running=True), stops=True)
     world.enter(span, "requested")
     running = [one for one in world.history.calls if target in {one.job, one.job.key}]

@@ -66,7 +66,8 @@ async def test_an_async_handler_is_cancelled_and_its_worker_goes_on(db, has_midd
         worker.stop()
     assert ended == ["a", "b"]
     assert [one.outcome for one in reports] == ["stopped", "ok"]
-    assert (told.state, told.failures) == ("stopped", [])
+    assert told.state == "stopped"
+    assert told.failures == []
 
 
 @pytest.mark.parametrize(("asks", "state"), [(True, "stopped"), (False, "acked")])
@@ -78,7 +79,8 @@ async def test_a_block_that_ends_is_acked_unless_it_has_learnt_of_the_stop(db, a
         await trio.sleep(1)
         assert not asks or event.stop_requested
     told = await outcome(db)
-    assert (told.state, told.stopped_by) == (state, "anonymous")
+    assert told.state == state
+    assert told.stopped_by == "anonymous"
 
 
 @pytest.mark.parametrize("how", ["crash", "stop"])
@@ -97,7 +99,9 @@ async def test_a_stop_outlasts_a_restart_with_its_key_and_is_told_again(node, db
         await job.nack(0)
         assert (await events.receive(1)).message_id == "b"
     told = await outcome(db)
-    assert (asked.state, told.state, told.stop_ts) == ("running", "stopped", asked.stop_ts)
+    assert asked.state == "running"
+    assert told.state == "stopped"
+    assert told.stop_ts == asked.stop_ts
 
 
 async def test_a_stop_outlasts_the_loss_of_its_leader_and_its_worker(clock):
@@ -153,7 +157,9 @@ async def test_a_webhooks_call_is_closed(clock):
             await closed.wait()
         await trio.sleep(30)
         told = await outcome(db)
-        assert (told.state, told.failures, len(net.receiver.calls)) == ("stopped", [], 1)
+        assert told.state == "stopped"
+        assert told.failures == []
+        assert len(net.receiver.calls) == 1
 
 
 async def test_a_renewal_tells_of_a_stop_beside_a_lost_lease(node, db):
@@ -187,7 +193,8 @@ async def test_running_jobs_are_listed_by_their_start_without_the_buffered_ones(
     started_ms = [job["outcome"]["started_ts"] for job in jobs]
     assert ids(jobs) == ["b", "c", "d", "a"]
     assert [round((ms - started_ms[0]) / 1000) for ms in started_ms] == [0, 4, 4, 8]
-    assert (ids(page["events"]), page["next"]) == (["b"], None)
+    assert ids(page["events"]) == ["b"]
+    assert page["next"] is None
 
 
 @pytest.mark.usefixtures("autojump_clock")

@@ -110,7 +110,8 @@ export class Calls {
       const isIntended = error instanceof RetryLater || error instanceof Reject;
       if (!isIntended && !isAbort(error, controller.signal)) report(error, lease.event);
       const isStopped = lease.isStopping && isAbort(error, controller.signal);
-      if (!call.isSettled) this.#host.settle(lease, isStopped ? INTERRUPTED : { nack: nackFor(error) });
+      if (!call.isSettled)
+        this.#host.settle(lease, isStopped ? INTERRUPTED : { nack: nackFor(error) });
     } finally {
       clearTimeout(call.timer);
       this.#calls.delete(lease);

@@ -57,7 +57,11 @@ export class Leases {
   #timer: NodeJS.Timeout | undefined;
   #tickMs = Infinity;
 
-  constructor(group: Group, onLost: (lease: Lease, error: ChronosError) => void, onStop: (lease: Lease) => void) {
+  constructor(
+    group: Group,
+    onLost: (lease: Lease, error: ChronosError) => void,
+    onStop: (lease: Lease) => void,
+  ) {
     this.#onStop = onStop;
     this.#group = group;
     this.#onLost = onLost;

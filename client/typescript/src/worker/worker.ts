@@ -66,10 +66,14 @@ export class Worker {
     const onProgress = () => this.#changed();
     const settle = (lease: Lease, verdict: Verdict) => this.#settler.add(lease, verdict);
     this.#calls = new Calls({ handler, timeoutMs, report, settle, onProgress });
-    this.#leases = new Leases(this.#group, (lease, error) => {
-      report(error, lease.event);
-      this.#calls.abort(lease, error);
-    }, (lease) => this.#calls.abort(lease, new ChronosError("stopped", "the job was stopped")));
+    this.#leases = new Leases(
+      this.#group,
+      (lease, error) => {
+        report(error, lease.event);
+        this.#calls.abort(lease, error);
+      },
+      (lease) => this.#calls.abort(lease, new ChronosError("stopped", "the job was stopped")),
+    );
     this.#settler = new Settler(this.#group, this.#leases, report, onProgress);
     this.#closed = this.#run().finally(onStop);
   }
@@ -208,7 +212,8 @@ export class Worker {
   }
 
   #start(lease: Lease): void {
-    if (lease.isStopping || hasExpiredHere(lease) || wasSuspended(lease)) this.#settler.add(lease, UNSTARTED);
+    if (lease.isStopping || hasExpiredHere(lease) || wasSuspended(lease))
+      this.#settler.add(lease, UNSTARTED);
     else if (this.#leases.check(lease)) this.#calls.start(lease);
   }
 

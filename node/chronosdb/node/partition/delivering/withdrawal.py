@@ -193,20 +193,13 @@ class Withdrawals:
         """Add to a plan the `positions` that a group has not finished, and does not give up."""
         saved = self._state.groups[name]
         queue = self._dispatcher.queue(name)
-        running = RunSet(
-            (position, position + 1)
-            for run in positions
-            for unsettled in saved.cursor.unsettled(*run)
-            for position in range(*unsettled)
-            if queue is None or queue.is_open(position, position + 1)
-        )
-        for given_up in (plan.by_group.get((name, reason), ()) for reason in SettleReason):
-            for run in given_up:
-                running.remove(*run)
-        for run in _common(running, saved.stopping):
+        running = RunSet(part for run in positions for part in saved.cursor.unsettled(*run))
+        given_up = [run for reason in SettleReason for run in plan.by_group.get((name, reason), ())]
+        for run in (*given_up, *_common(running, saved.stopping)):
             running.remove(*run)
-        if running:
-            plan.stops[name] = RunSet([*running, *plan.stops.get(name, ())])
+        for position in (one for run in running for one in range(*run)):
+            if queue is None or queue.is_open(position, position + 1):  # No ack is on its way.
+                plan.stops.setdefault(name, RunSet()).add(position, position + 1)
 
     def plan_erasure(self, positions: RunSet, exempt: Collection[str]) -> Plan:
         """Plan to withdraw `positions` everywhere, even if started, except in `exempt` groups."""
