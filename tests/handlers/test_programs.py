@@ -2,6 +2,7 @@
 
 import shutil
 from dataclasses import replace
+from math import inf
 
 import pytest
 
@@ -123,6 +124,24 @@ def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machine
     steps = [("trickle", queue, steady, 0.25), ("wait", 2), ("split", 2), ("reach", "split", "end")]
     steps += [("backup",), ("reach", "backup", "end"), ("kill", 0, "", 1)]
     check_real(Program(groups, steps, queue=queue, machines=machines), tmp_path)
+
+
+@needs_node
+@pytest.mark.slow
+@pytest.mark.soak
+def test_real_consumers_are_stopped_after_a_split(tmp_path):
+    groups = [
+        Group("django", "shared", (Consumer("django"),)),
+        Group("typescript", "keyed", (Consumer("typescript"),)),
+        Group("released", "keyed", (Consumer("def", release="0.6.0"),)),
+    ]
+    batch = [Job("a.0", "a", 15, "fail"), Job("a.1", "a", 0.03)]
+    steps = [*publish(batch, "django"), ("wait", 2), ("split", 4), ("reach", "split", "end")]
+    program = Program(groups, [*steps, ("stop", batch[0], False)], queue="django", is_real=True)
+    history, findings = trial(program, tmp_path)
+    assert [one for one in findings if one.rule not in TIMED] == []
+    told = [(one.life.group.name, one.told_s < inf) for one in history.calls if one.job == batch[0]]
+    assert sorted(told) == [("django", True), ("released", False), ("typescript", True)]
 
 
 @needs_redis

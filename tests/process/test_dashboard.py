@@ -669,4 +669,4 @@ def test_see_the_running_jobs_and_stop_one(page, site):
             assert first.wait_for_stop(10)
             assert not second.stop_requested
         page.goto("#/event?" + urlencode({"topic": "exports", "id": MARKUP}))
-        see(page, "admin asked to stop it")
+        see(page, "It was stopped while it ran. A stop was requested by admin")

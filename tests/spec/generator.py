@@ -63,6 +63,8 @@ MAX_WAITS = (0.6, 1.8, 1.8, 2.4)
 LONG_WAIT = 3.9
 #: Mutants rely on the programs of the seeds up to this one, which therefore leave out these steps.
 FIXED_SEEDS = 100
+#: Those up to this one stop no running job, so that they fill the table's other rows.
+TABLE_SEEDS = 500
 #: From this seed on, every program may split its topic. Below it, three in ten may.
 SPLIT_SEEDS = 10**9
 #: From this seed on, every second program is about stopping running jobs.
@@ -119,7 +121,7 @@ class Generator:
         is_stopping = seed >= STOP_SEEDS and seed % 2 == 0
         self._theme = theme = STOPPING if is_stopping else themes[seed % len(themes)]
         self._stops = Random(f"stops {seed}")
-        self._stop_share = 0.6 * (seed > FIXED_SEEDS)
+        self._stop_share = 0.5 * (seed > TABLE_SEEDS)
         cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))
         settings = Settings(random.choice((1, 1, 2, 3)), random.choice((1, 2, 12)), cleanup)
         self.settings = replace(settings, **theme.settings)

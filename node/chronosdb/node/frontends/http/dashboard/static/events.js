@@ -315,9 +315,10 @@ export const withdrawButton = (label, topic, subject, chosen, reach = "queued") 
         ...REACHES[reach],
         noun: "event",
         subject,
-        ...eachRow(chosen(press.target), (event) =>
-          request("DELETE", targetOf(topic, event, { [reach]: true })),
-        ),
+        ...eachRow(chosen(press.target), async (event) => {
+          const changed = await request("DELETE", targetOf(topic, event, { [reach]: true }));
+          return reach === "running" ? null : changed; // That it had started needs no note.
+        }),
       }),
     "danger",
   );

@@ -47,11 +47,11 @@ const whyWaiting = (outcome) => {
 };
 const stopRequest = ({ state, stop_ts, stopped_by }) =>
   stop_ts && [
-    " ",
+    " A stop was requested by ",
     h("bdi", {}, stopped_by),
-    " asked to stop it ",
+    " (",
     fromNow(stop_ts),
-    state === "acked" ? ", but the handler finished first." : ".",
+    state === "acked" ? "), but the handler finished first." : ").",
   ];
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
 
