@@ -265,7 +265,7 @@ async def test_headers_count_towards_the_memory_of_calls(clock, monkeypatch):
 
 
 async def test_hung_endpoints_leave_memory_for_a_healthy_webhook(clock, monkeypatch):
-    monkeypatch.setattr(capacity, "_TIGHT_BYTES", 4000)
+    monkeypatch.setattr(capacity, "_TIGHT_BYTES", 3000)
     monkeypatch.setattr(capacity, "_BYTES_MAX", 12_000)
     async with hooked(clock) as (_, db, net):
         net.receiver.respond = lambda call: 204 if call.target == "/due" else hang(call)

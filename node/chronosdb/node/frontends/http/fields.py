@@ -199,7 +199,7 @@ _STORIES: Final = {
     "stop_ts": "When a stop of the running attempt was requested, in epoch ms.",
     "stopped_by": "The user who requested that stop.",
     "Stopping.stop": "The receipts of the jobs that are to stop.",
-    "GroupEventQuery.order": "Whether the earliest due time comes first, or the longest running time.",
+    "order": "Whether the earliest due time comes first, or the longest running time.",
     "RetrySelection.ids": "The ids of the events.",
     "Story.groups": "The outcome in each group; empty unless the event has fired.",
     "traceback": "The exception's traceback, without its middle if over 8,192 characters.",
