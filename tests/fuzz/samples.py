@@ -121,6 +121,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Claim(1, 2, 0, _RUNS, 1),
     m.Idle(2),
     m.Starting(2, 5, 9),
+    m.EndPermits(2, 0, _RUNS, 0, True),
     m.Ack(1, 2, 0, _RUNS),
     m.Nack(1, 2, 0, 5, 1, 100, "no"),
     m.Extend(1, 2, 0, _RUNS, 1, 30_000),

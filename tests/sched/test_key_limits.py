@@ -197,7 +197,7 @@ def test_a_start_is_not_refunded_once_its_key_has_started_again():
 def test_an_event_that_its_key_has_gone_on_without_starts_only_within_the_rate():
     queue = limited_queue(rate=1)
     keys = [b"a"] * 2
-    queue.limiter.waive(send(queue, keys))
+    queue.limiter.waive(send(queue, keys), 0)
     assert take(queue, keys) == [1]
     assert not claim(queue, 0, 500)
     assert send(queue, keys, 1000) == [0]

@@ -11,7 +11,7 @@ from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceErr
 from chronosdb.sched.fair import FairQueue
 from chronosdb.sched.group import Failure, Grant, GroupQueue
 from chronosdb.sched.instant import Instant
-from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
+from chronosdb.sched.key_limits import PERMIT_MS, KeyLimiter, KeyLimits
 from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable, Stage
 from chronosdb.sched.look_ahead import LookAheadQueue
@@ -30,6 +30,7 @@ from chronosdb.sched.zones import RELEASE as TZDATA_RELEASE
 __all__ = [
     "ALL_VISIBLE",
     "ATTEMPTS_MAX",
+    "PERMIT_MS",
     "RETRY_ROW",
     "TZDATA_RELEASE",
     "CatchUp",

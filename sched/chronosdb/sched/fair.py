@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Final
 
 from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.group import Grant
-from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
+from chronosdb.sched.key_limits import PERMIT_MS, KeyLimiter, KeyLimits
 from chronosdb.sched.key_lines import KeyLines
 from chronosdb.sched.lease import Lease, Stage
 from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
 from chronosdb.sched.runs import NO_RUNS, RunSet
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.group import Failure
@@ -144,33 +144,57 @@ class FairQueue(LookAheadQueue):
         An event that may start is charged to its key. Any other loses its lease and is requeued.
         """
         if self.limiter is not None:
-            for position in self._unstarted(self.limiter, start, stop, member, attempt):
-                if self.limiter.may_start(position, now.monotonic_ms):
+            for position in self._held(self.limiter.unstarted, start, stop, member, attempt):
+                is_permitted = position in self.limiter.permits
+                if is_permitted or self.limiter.may_start(position, now.monotonic_ms):
                     self.limiter.start(position, now.monotonic_ms)
                 else:
-                    self.requeue(
-                        position,
-                        position + 1,
-                        member,
-                        attempt,
-                        now_ms=now.wall_ms,
-                        counts_attempt=False,
-                    )
-                    self.wake()
+                    self._refuse(position, member, attempt, now)
+
+    def claim(self, start: int, stop: int, member: int, attempt: int, now: Instant) -> list[Run]:
+        """Let a consumer start events that it has not started under a permit, and renew permits."""
+        if (limiter := self.limiter) is not None:
+            self.end_permits(start, stop, member, now, were_used=False)
+            # Their starts were charged for an earlier time.
+            for position in self._held(limiter.presumed, start, stop, member, attempt):
+                self._refuse(position, member, attempt, now)
+            if not limiter.is_handed_over:
+                limiter.permits_until_ms = now.monotonic_ms + PERMIT_MS
+        return super().claim(start, stop, member, attempt, now)
+
+    def end_permits(
+        self, start: int, stop: int, member: int, now: Instant, *, were_used: bool
+    ) -> None:
+        """Take a consumer's word that it has started events under permits, or will not do so."""
+        if (limiter := self.limiter) is None:
+            return
+        for position in self._held(limiter.permits, start, stop, member, 1):
+            if were_used:
+                limiter.start(position, now.monotonic_ms)
+            else:
+                limiter.permits.remove(position)
+        if were_used:
+            super().claim(start, stop, member, 1, now)
+
+    def _refuse(self, position: int, member: int, attempt: int, now: Instant) -> None:
+        """Requeue an event that its consumer may not start."""
+        run = position, position + 1
+        self.requeue(*run, member, attempt, now_ms=now.wall_ms, counts_attempt=False)
+        self.wake()
 
     def started(self, start: int, stop: int, member: int, attempt: int, monotonic_ms: int) -> None:
         """Charge events that a consumer has started without asking to their keys."""
         if self.limiter is not None:
-            for position in self._unstarted(self.limiter, start, stop, member, attempt):
+            for position in self._held(self.limiter.unstarted, start, stop, member, attempt):
                 self.limiter.start(position, monotonic_ms)
 
-    def _unstarted(
-        self, limiter: KeyLimiter, start: int, stop: int, member: int, attempt: int
+    def _held(
+        self, positions: Collection[int], start: int, stop: int, member: int, attempt: int
     ) -> list[int]:
-        """Return the events in `[start, stop)` that `member` holds and has not started yet."""
+        """Return those of some events that are in `[start, stop)`, and that `member` holds."""
         return [
             position
-            for position in sorted(within(limiter.unstarted, start, stop))
+            for position in sorted(within(positions, start, stop))
             if (lease := self._leases.holder(position)) and lease[:2] == (member, attempt)
         ]
 
@@ -461,7 +485,7 @@ class FairQueue(LookAheadQueue):
         """Record that a key is sent some events, and move it to the back unless it has no more."""
         self._note_owner(start, stop, key)
         if key and self.limiter is not None:
-            self.limiter.send(start, key)
+            self.limiter.send(start, key, monotonic_ms)
         self._last_turn += 1
         # An owed turn keeps its number. After `undo_take`, the same event must come first again,
         # because that is the one which the caller is reading from disk.

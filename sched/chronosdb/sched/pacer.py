@@ -110,7 +110,7 @@ class Pacer:
         return [start for start in reversed(starts) if start[1] + self._interval_ms > now_ms]
 
     def restore(self, starts: Iterable[tuple[bytes, int]], now_ms: int) -> None:
-        """Take over another leader's `last_starts`. A time in the future counts as now."""
+        """Take over another leader's `last_starts`. A time after `now_ms` counts as that."""
         self._rebase(now_ms)
         for key, last_ms in starts:
             self._last_ms.setdefault(key, min(last_ms, now_ms) + self._shift_ms)

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
 from chronosdb.client.consuming.outcomes import Verdict
+from chronosdb.client.consuming.permits import Permits
 from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.consuming.starts import Starts
@@ -97,6 +98,7 @@ class Attachment:
         #: Announces to the node which events are about to start. None if the subscription has no
         #: `slots`, or the node is too old.
         self.starts: Starts | None = None
+        self.permits = Permits(connection, subscription)
         #: How long the delivery that is being read has waited since the node sent it.
         self.age_s = 0.0
         self.subscription = subscription
@@ -150,6 +152,7 @@ class Attachment:
                 holds_nothing=holds_nothing,
                 slots=options.slots,
                 reserves=options.reserves,
+                permits=self.connection.welcome.feature_level >= m.EndPermits.level,
             )
         )
 

@@ -12,6 +12,7 @@ from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
+from chronosdb.wire.messages.consuming import PERMITTED
 
 #: The values of `Chunk.marks`. An OPEN event is not settled yet. A SETTLED one was acked, nacked or
 #: released. An EXPIRED one has lost its lease.
@@ -20,9 +21,10 @@ SETTLED: Final = 1
 EXPIRED: Final = 2
 
 #: The values of `Chunk.suspicion` other than 0. A CLAIMED event must be claimed before it starts,
-#: and an ISOLATED one must also run alone. See `DeliverSuspects`.
+#: and an ISOLATED one must also run alone. See `DeliverSuspects`, also for PERMITTED.
 CLAIMED: Final = 1
 ISOLATED: Final = 2
+_WITHOUT_PERMITS: Final = bytes.maketrans(bytes([PERMITTED]), bytes([CLAIMED]))
 
 
 class Chunk:
@@ -47,6 +49,7 @@ class Chunk:
         "number",
         "offsets",
         "partition",
+        "permit_s",
         "positions",
         "published",
         "reserved",
@@ -99,6 +102,11 @@ class Chunk:
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
         #: For how long an ISOLATED event must run alone, or 0 if until it ends.
         self.alone_s = message.alone_ms / 1000 if isinstance(message, m.DeliverSuspects) else 0
+        #: For how long a message from the partition keeps permits valid, if this chunk has any.
+        self.permit_s = message.permit_ms / 1000 if isinstance(message, m.DeliverSuspects) else 0
+        if self.permit_s:
+            sent_s = attachment.connection.received_s - attachment.age_s
+            attachment.permits.renew(self.source, sent_s + self.permit_s)
         if attachment.age_s > self.lease_s / 2:
             self._require_claims()  # The process was frozen, or the node's clock has stepped back.
         #: See `Suspends`.
@@ -138,8 +146,32 @@ class Chunk:
     def _require_claims(self) -> None:
         """Have each event claimed, because only the node knows whether its lease still holds."""
         if self.attachment.cooperative:
-            levels = self.suspicion or bytes(len(self.marks))
+            levels = self.suspicion.translate(_WITHOUT_PERMITS) or bytes(len(self.marks))
             self.suspicion = bytes(max(level, CLAIMED) for level in levels)
+
+    def give_up_permits(self, start: int, stop: int) -> None:
+        """Have the events at [start, stop) claimed, because they may not start soon."""
+        levels = self.suspicion
+        if permitted := self._permitted(start, stop):
+            self.attachment.permits.end(self.source, permitted, were_used=False)
+            changed = levels[start:stop].translate(_WITHOUT_PERMITS)
+            self.suspicion = levels[:start] + changed + levels[stop:]
+
+    def may_start(self, start: int, stop: int, now_s: float) -> bool:
+        """Tell whether the events at [start, stop) may all start without a claim."""
+        levels = self.suspicion[start:stop]
+        if CLAIMED in levels or ISOLATED in levels:
+            return False
+        return PERMITTED not in levels or self.attachment.permits.are_valid(self.source, now_s)
+
+    def use_permits(self, start: int, stop: int) -> None:
+        """Report that the events at [start, stop) start now."""
+        if permitted := self._permitted(start, stop):
+            self.attachment.permits.end(self.source, permitted, were_used=True)
+
+    def _permitted(self, start: int, stop: int) -> list[int]:
+        levels = enumerate(self.suspicion[start:stop], start)
+        return [self.positions[i] for i, level in levels if level == PERMITTED]
 
     def set_attempt(self, index: int, attempt: int) -> None:
         """Change an event's attempt number, so that it continues under a later delivery's lease."""

@@ -1,7 +1,8 @@
 """Claims: asking the node before a handler starts an event.
 
 An event needs a claim if it may have crashed a consumer, if its key has a rate limit, or if its
-lease may have ended before the client read the delivery. Such an event is called a *suspect*.
+lease may have ended before the client read the delivery. Such an event is called a *suspect*. See
+`permits.py` for an exception.
 """
 
 from __future__ import annotations
@@ -14,8 +15,21 @@ import anyio
 from chronosdb.client.consuming.chunk import OPEN, Slice
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.runs import decode_runs, runs_of
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.messages.consuming import PERMITTED
+
+
+def start_unclaimed(slices: Sequence[Slice], now_s: float) -> bool:
+    """Start events just taken unless any of them needs a claim, and return whether they start."""
+    if not (marked := [part for part in slices if part.chunk.suspicion]):
+        return True
+    if not all(chunk.may_start(start, stop, now_s) for chunk, start, stop in marked):
+        return False
+    for chunk, start, stop in marked:
+        chunk.use_permits(start, stop)
+    return True
 
 
 async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
@@ -29,7 +43,8 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     for chunk, start, stop in slices:
         chunk.claiming.update(range(start, stop))
     try:
-        refused = [await _refused(part) for part in slices]
+        requests = [(part, _ask(part)) for part in slices]
+        refused = [await _refused(part, replies, asked_s) for part, replies in requests]
     except BaseException:
         for chunk, start, stop in slices:
             inbox.release(chunk, range(start, stop), "unstarted")
@@ -53,15 +68,33 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     return granted
 
 
-async def _refused(part: Slice) -> list[int]:
-    """Claim the suspects in a slice, and return the indices of those that were not granted."""
+def _ask(part: Slice) -> dict[ResponseFuture, list[int]]:
+    """Send the claims for a slice's suspects. Return the future response to each, with its indices."""
     chunk, start, stop = part
     suspects = [i for i, level in enumerate(chunk.suspicion[start:stop], start) if level]
-    granted = []
-    for attempt, runs in chunk.leases(suspects).items():
+    return {
+        chunk.attachment.claim(chunk.source, runs, attempt): [
+            i for i in suspects if chunk.attempts[i] == attempt
+        ]
+        for attempt, runs in chunk.leases(suspects).items()
+    }
+
+
+async def _refused(
+    part: Slice, responses: dict[ResponseFuture, list[int]], asked_s: float
+) -> list[int]:
+    """Wait for the responses to a slice's claims, and return the indices that were not granted."""
+    chunk = part.chunk
+    refused = []
+    for response, indices in responses.items():
+        granted = []
         with suppress(ChronosError):  # The node redelivers events that are not claimed.
-            reply = await chunk.attachment.claim(chunk.source, runs, attempt).wait(m.Claimed)
-            granted += decode_runs(reply.runs)
-            if reply.runs and chunk.attachment.age_s > chunk.lease_s / 2:
-                chunk.attachment.clock.doubt()  # The delivery was not as old as it looked.
-    return [i for i in suspects if not any(a <= chunk.positions[i] < b for a, b in granted)]
+            granted = decode_runs((await response.wait(m.Claimed)).runs)
+        if granted and chunk.attachment.age_s > chunk.lease_s / 2:
+            chunk.attachment.clock.doubt()  # The delivery was not as old as it looked.
+        for i in indices:
+            if not any(start <= chunk.positions[i] < stop for start, stop in granted):
+                refused.append(i)
+            elif chunk.suspicion[i] == PERMITTED:
+                chunk.attachment.permits.renew(chunk.source, asked_s + chunk.permit_s)
+    return sorted(refused)

@@ -202,6 +202,7 @@ class Inbox:
             kept = min(keep, chunk.end - chunk.handed)
             keep -= kept
             self._release_from(chunk, chunk.handed + kept)
+            chunk.give_up_permits(chunk.handed, chunk.end)
 
     def recall(self, partition: int) -> None:
         """Return all of a partition's unstarted events to the group, even the reserved ones."""

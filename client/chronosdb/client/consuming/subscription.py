@@ -15,7 +15,7 @@ from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
-from chronosdb.client.consuming.claims import claim
+from chronosdb.client.consuming.claims import claim, start_unclaimed
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.interruptions import Interruptions
@@ -120,7 +120,8 @@ class Subscription:
             for chunk, start, stop in taken:
                 chunk.reserved.update(range(start, stop))
                 chunk.running.update(range(start, stop))
-        elif any(part.chunk.suspicion for part in taken):
+                chunk.give_up_permits(start, stop)
+        elif not start_unclaimed(taken, now_s):
             granted = await self._claim(taken, now_s + _CLAIM_GRACE_S)
         batch = DeliveryBatch(self, granted)
         if len(batch) < limit:
@@ -170,7 +171,7 @@ class Subscription:
             if now_s > self._yielded_s + _PAUSE_EVERY_S and self._membership.acks:
                 await anyio.sleep(_PAUSE_S)
             elif taken := self._take(limit, now_s):
-                if not any(part.chunk.suspicion for part in taken):
+                if start_unclaimed(taken, now_s):
                     return taken
                 if taken := await self._claim(taken, deadline_s + _CLAIM_GRACE_S):
                     return taken

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
@@ -85,6 +85,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     slots: Credits | None = None
     #: Whether the client prefetches events. It must then claim each one whose key has any limit.
     reserves: bool = False
+    #: Whether the client takes permits; see `DeliverSuspects`.
+    permits: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -220,6 +222,10 @@ class Release(Request[Done], frozen=True, array_like=True, tag=120):
     since_ms: Millis = 0
 
 
+#: The value of `DeliverSuspects.suspicion` for an event with a permit.
+PERMITTED: Final = 3
+
+
 class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     """A `Deliver` with events that need precautions, for cooperative clients only.
 
@@ -228,6 +234,9 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     An event needs a claim if it may have crashed a consumer, or if its key has a rate.
     Unless `alone_ms` is 0, others may run beside an event at 2 from that long after its claim.
 
+    A client that takes `permits` also gets events at 3. Such an event may start without a claim for
+    `permit_ms` after the partition's last delivery or claim at 3. See `EndPermits`.
+
     This message also replaces `Deliver` when `since_ms` is not a time. `reset_ms` then has the time
     of the group's creation or last reset.
     """
@@ -235,13 +244,25 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     suspicion: bytes = b""
     reset_ms: Millis = 0
     alone_ms: Millis = 0
+    permit_ms: Millis = 0
 
     @classmethod
     def of(
-        cls, message: Deliver, suspicion: bytes, reset_ms: int = 0, alone_ms: int = 0
+        cls,
+        message: Deliver,
+        suspicion: bytes,
+        reset_ms: int = 0,
+        alone_ms: int = 0,
+        permit_ms: int = 0,
     ) -> DeliverSuspects:
         """Return a copy of a delivery with the additional fields."""
-        return cls(**asdict(message), suspicion=suspicion, reset_ms=reset_ms, alone_ms=alone_ms)
+        return cls(
+            **asdict(message),
+            suspicion=suspicion,
+            reset_ms=reset_ms,
+            alone_ms=alone_ms,
+            permit_ms=permit_ms,
+        )
 
 
 class Claimed(Answer, frozen=True, array_like=True, tag=123):
@@ -365,3 +386,21 @@ class TakenBack(Message, frozen=True, array_like=True, tag=541):
 
     subscription: SubscriptionId
     first: Count
+
+
+class EndPermits(Message, frozen=True, array_like=True, tag=620):
+    """Report that events have started under their permits, or will not. There is no response.
+
+    A client gives up the permits of the events that it prefetches, or keeps after a `Reclaim`. It
+    must then claim them. `runs` is as in `Ack`.
+    """
+
+    sender = "client"
+    large = True
+    level = 6
+
+    subscription: SubscriptionId
+    partition: PartitionId
+    runs: memoryview
+    since_ms: Millis
+    were_used: bool

@@ -87,6 +87,7 @@ class Subscription(Member):
         self.slots = _slots(request)
         self._is_assumed = request.slots is None
         self.reserves = request.reserves
+        self.takes_permits = request.permits and not request.reserves
         #: None unless the client announces its starts.
         self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
         #: Whether the client has yet to confirm that events were taken back.

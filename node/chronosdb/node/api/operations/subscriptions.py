@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from chronosdb.node.api.access import (
     Action,
     Kind,
@@ -20,7 +22,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, NotLeader, Overloaded
 
 
 def _group_to_join(_: BaseSession, request: m.Subscribe, **_kwargs: object) -> Resource:
@@ -238,6 +240,17 @@ class SubscriptionOperations(BaseSession):
         """Record which events a subscription may start. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
             member.announce(started, announced, confirms=confirms)
+
+    @operation(Action.CONSUME, on_session, m.EndPermits)
+    def end_permits(
+        self, subscription: int, partition: int, runs: memoryview, since_ms: int, *, were_used: bool
+    ) -> None:
+        """Record what has become of some permits. Do nothing if their leases have ended."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            permits = decode_runs(runs)
+            with suppress(NotFound, NotLeader, Overloaded):
+                group = self._group(member, partition)
+                group.end_permits(member, permits, since_ms, were_used=were_used)
 
     @operation(Action.CONSUME, on_session, m.Buffered)
     def report_buffered(self, subscription: int, serial: int, runs: memoryview) -> None:

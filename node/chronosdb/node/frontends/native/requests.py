@@ -80,6 +80,7 @@ class Requests:
             m.Credit: self._credit,
             m.Idle: self._idle,
             m.Starting: self._starting,
+            m.EndPermits: self._end_permits,
         }
 
     async def handle(self, message: m.Message) -> Work | None:
@@ -126,6 +127,11 @@ class Requests:
     def _idle(self, message: m.Idle) -> None:
         with suppress(AuthError):
             self.session.report_idle(message.subscription)
+
+    def _end_permits(self, message: m.EndPermits) -> None:
+        fields = message.subscription, message.partition, message.runs, message.since_ms
+        with suppress(AuthError):
+            self.session.end_permits(*fields, were_used=message.were_used)
 
     def _starting(self, message: m.Starting) -> None:
         with suppress(AuthError):

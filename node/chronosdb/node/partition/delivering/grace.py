@@ -340,9 +340,8 @@ class Grace:
         """
         if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
             return []
-        limiter.is_handed_over = True
         most = min(_LAST_STARTS_MAX, self._host.record_bytes // (2 * LAST_START_BYTES))
-        starts = limiter.pacer.last_starts(now.monotonic_ms, most)
+        starts = limiter.hand_over(now.monotonic_ms, most)
         return [(key, now.to_wall(start_ms)) for key, start_ms in starts]
 
     def _track(self, member: Member) -> None:

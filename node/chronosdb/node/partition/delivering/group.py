@@ -31,6 +31,7 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
+    PERMIT_MS,
     Failure,
     FairQueue,
     Grant,
@@ -48,6 +49,7 @@ from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
+from chronosdb.wire.messages.consuming import PERMITTED
 
 #: One turn begins to admit at most this many new members; see `Grace.admit`.
 _ADMISSIONS: Final = 64
@@ -180,7 +182,7 @@ class Group:
         if self.limiter is not None and limits.rate and not before.rate and handover:
             now = self.host.clock.instant()
             starts = [(key, now.to_monotonic(start_ms)) for key, start_ms in handover.last_starts]
-            self.limiter.pacer.restore(starts, now.monotonic_ms)
+            self.limiter.pacer.restore(starts, now.monotonic_ms + PERMIT_MS)
 
     def close(self, *, moves: bool = False) -> None:
         """Detach the group from its pool, gate and timers. With `moves`, a new leader follows."""
@@ -259,7 +261,8 @@ class Group:
         if levels or (member.cooperative and self.reset_ms):
             positions = frame.positions.cast("q") if Suspicion.ISOLATED in levels else ()
             alone_ms = isolation.alone_ms(self.queue, positions)
-            frame = DeliverSuspects.of(frame, levels, self.reset_ms, alone_ms)
+            permit_ms = PERMIT_MS if PERMITTED in levels else 0
+            frame = DeliverSuspects.of(frame, levels, self.reset_ms, alone_ms, permit_ms)
         member.deliver(frame, count)
         if self.pool.sole is None:
             self.pool.end_turn(member)
@@ -278,18 +281,28 @@ class Group:
         too. A key's rate counts starts, so its events are marked as if they were suspected. So are
         all limited events for a member that `reserves`, because it cannot hand them back. If a
         member cannot claim, or starts its events at once, they are charged to their keys now
-        instead.
+        instead. A first attempt needs no claim if it gets a permit; see `KeyLimiter`.
         """
         positions = frame.positions.cast("q")
-        levels = bytes(map(self.queue.suspects.level, positions)) if member.cooperative else b""
-        if self.limiter is None:
+        levels = bytes(len(positions))
+        if member.cooperative and self.queue.suspects:
+            levels = bytes(map(self.queue.suspects.level, positions))
+        if (limiter := self.limiter) is None:
             return levels if any(levels) else b""
-        needs_claim = self.limiter.limits.rate is not None or member.reserves
+        monotonic_ms = self.host.clock.monotonic_ms()
+        events = zip(positions, frame.attempts.cast("H"), strict=True)
+        needs_claim = limiter.limits.rate is not None or member.reserves
         if needs_claim and member.cooperative and not member.is_polled:
-            levels = bytes(map(max, levels, map(self.limiter.unstarted.__contains__, positions)))
+            marks = bytearray(levels)
+            for i, (position, attempt) in enumerate(events):
+                if not marks[i] and position in limiter.unstarted:
+                    # The late ack of an earlier attempt would end a lease before its permit lapses.
+                    may_permit = member.takes_permits and attempt == 1
+                    is_permitted = may_permit and limiter.permit(position, monotonic_ms)
+                    marks[i] = PERMITTED if is_permitted else Suspicion.SUSPECTED
+            levels = bytes(marks)
         else:
-            monotonic_ms = self.host.clock.monotonic_ms()
-            for position, attempt in zip(positions, frame.attempts.cast("H"), strict=True):
+            for position, attempt in events:
                 self.queue.started(position, position + 1, member.id, attempt, monotonic_ms)
         return levels if any(levels) else b""
 
@@ -357,7 +370,8 @@ class Group:
     def _waive(self, member: Member, positions: set[int]) -> None:
         """Waive those `positions` that the member has still not started; see `KeyLimiter`."""
         if self.limiter is not None:
-            self.limiter.waive(sorted(positions & self._unstarted(member)))
+            stuck = sorted(positions & self._unstarted(member))
+            self.limiter.waive(stuck, self.host.clock.monotonic_ms())
 
     def set_members(self, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
@@ -500,6 +514,15 @@ class Group:
         for run in claimed if self.queue.suspects else ():
             isolation.begin(self.host, self.queue, member, run, attempt)
         return claimed
+
+    def end_permits(
+        self, member: Member, runs: Sequence[Run], since_ms: int, *, were_used: bool
+    ) -> None:
+        """Record that a member has started events under their permits, or gives those up."""
+        if self._is_current(since_ms) and isinstance(self.queue, FairQueue):
+            now = self.host.clock.instant()
+            for run in runs:
+                self.queue.end_permits(*run, member.id, now, were_used=were_used)
 
     def ack(
         self,

@@ -64,6 +64,8 @@ class Member(Protocol):
     empty_at_ms: float = -math.inf
     #: Whether its application prefetches events, which it may not hand back for an idle member.
     reserves: bool = False
+    #: Whether it can start events under permits; see `KeyLimiter`.
+    takes_permits: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
     #: The number of events that it has been sent.
