@@ -8,6 +8,7 @@ import trio
 from chronosdb.client import Conflict, Event, InvalidArgument
 from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.wire.errors import Overloaded
 from tests.support.http_api import Api
 from tests.support.in_process import broker, topic_broker
@@ -226,3 +227,22 @@ async def test_below_level_5_until_is_refused_and_late_calls_are_stored(autojump
                 await trio.sleep(2)
                 await node.start()
             assert await drained(db) == [b"late"]
+
+
+@pytest.mark.parametrize("options", [{"replace": True}, {"if_pending": "keep"}], ids=str)
+@pytest.mark.parametrize("size", [1, 60], ids=["fired singly", "fired together"])
+async def test_a_batch_searches_the_log_once_for_events_that_fired_nearby(
+    db, monkeypatch, options, size
+):
+    searches = []
+    firing = Fetcher.firing
+    monkeypatch.setattr(Fetcher, "firing", lambda *args: searches.append(args) or firing(*args))
+    await db.create_group("t", "g", mode="shared")
+    old = [Event(payload=b"old %d" % n, message_id=str(n)) for n in range(60)]
+    for first in range(0, 60, size):
+        await db.publish_many("t", old[first : first + size])
+    new = [Event(payload=b"new %d" % n, message_id=str(n)) for n in range(0, 60, 2)]
+    await db.publish_many("t", new, until="started", **options)
+    assert len(searches) == 1
+    expected = [*old[1::2], *new] if "replace" in options else old
+    assert await drained(db) == [event.payload for event in expected]

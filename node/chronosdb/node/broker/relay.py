@@ -58,7 +58,7 @@ _RETRY_MAX_S: Final = 1.0
 _WARN_S: Final = 10.0
 
 _WriteEffects: TypeAlias = Callable[
-    [Partition, Iterable[Effects], Callable[[FiredEvents], Awaitable[Serial]]], Awaitable[Serial]
+    [Partition, Sequence[Effects], Callable[[FiredEvents], Awaitable[Serial]]], Awaitable[Serial]
 ]
 
 
@@ -141,7 +141,7 @@ class Relay:
             receive = partial(partition.receive, source, entries, fired)
             return await router.await_callback_in_time(receive)
 
-        with_terms = (one.effects for _, one in entries if has_call_times(one.verbs))
+        with_terms = [one.effects for _, one in entries if has_call_times(one.verbs)]
         return await self.write_effects(partition, with_terms, submit)
 
     def sources(self, topics: Container[str]) -> set[Partition]:

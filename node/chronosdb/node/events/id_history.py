@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Final, NamedTuple
+
+import numpy as np
 
 from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.firing import Firing
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.proposals import WriteProposal
@@ -31,6 +37,30 @@ class Unfinished(NamedTuple):
     key: bytes | None
 
 
+@dataclass(slots=True)
+class _Search:
+    """The way along one id's links, from its newest event."""
+
+    #: The offsets of the events that it has reached.
+    path: list[int]
+    #: The positions of those that a group may not have settled, by offset.
+    positions: dict[int, int] = field(default_factory=dict)
+    #: When the last event fired that all groups have passed.
+    settled_ms: int | None = None
+
+    def step(self, offset: int, firing: Firing | None, first_open: int) -> bool:
+        """Go on to the next earlier event, and tell whether an unfinished one may precede it."""
+        self.path.append(offset)
+        # An earlier event has a lower position, unless both fired together.
+        if firing is None or (self.settled_ms is not None and firing.fired_ms < self.settled_ms):
+            return False
+        if firing.position < first_open:
+            self.settled_ms = firing.fired_ms
+        else:
+            self.positions[offset] = firing.position
+        return True
+
+
 def first_unsettled(leader: Partition) -> int:
     """Return the position below which every group has settled all events."""
     first = leader.history().state.trimmed_position
@@ -38,46 +68,63 @@ def first_unsettled(leader: Partition) -> int:
     return max(first, min((group.cursor.low for group in groups.values()), default=0))
 
 
-async def unfinished(leader: Partition, offset: int) -> Unfinished | None:
-    """Describe the fired event at `offset`, unless it has ended in every group."""
-    firing = await leader.firing(offset)
-    return None if firing is None else await _unfinished(leader, offset, firing.position)
+async def unfinished_among(leader: Partition, offsets: Iterable[int]) -> list[Unfinished]:
+    """Describe those of some fired events that have not ended in every group."""
+    firings = await leader.firings(offsets)
+    return await _unfinished(leader, {offset: one.position for offset, one in firings.items()})
 
 
 async def unfinished_before(leader: Partition, newest: int) -> list[Unfinished]:
     """Return the unfinished events that had the id of the event at `newest`, the latest first."""
+    return (await unfinished_before_each(leader, [newest]))[0]
+
+
+async def unfinished_before_each(leader: Partition, newest: list[int]) -> list[list[Unfinished]]:
+    """Do as `unfinished_before` for many ids, whose links are followed together."""
+    searches = active = [_Search([offset]) for offset in newest]
+    while active:
+        targets = await leader.earlier_offsets([search.path[-1] for search in active])
+        firings = await leader.firings(target for target in targets if target is not None)
+        first = first_unsettled(leader)
+        active = [
+            search
+            for search, target in zip(active, targets, strict=True)
+            if target is not None and search.step(target, firings.get(target), first)
+        ]
+    positions = {offset: at for search in searches for offset, at in search.positions.items()}
+    events = {event.offset: event for event in await _unfinished(leader, positions)}
+    results = [[events[at] for at in search.positions if at in events] for search in searches]
+    for search, found in zip(searches, results, strict=True):
+        if len(search.path) - 1 - len(found) > _FINISHED_MAX:
+            kept = [search.path[0], *(event.offset for event in found)]
+            _relink(leader, kept, dict(pairwise(search.path)))
+    return results
+
+
+async def _unfinished(leader: Partition, positions: Mapping[int, int]) -> list[Unfinished]:
+    """Describe the unfinished ones of some fired events, given their positions by offset."""
+    events = list(positions.items())
+    if leader.groups:
+        cursors = [group.cursor for group in leader.groups.values()]
+        settled = set(positions.values())
+        for cursor in cursors:
+            settled = set(filter(cursor.is_settled, settled))
+        events = [event for event in events if event[1] not in settled]
+    withdrawn = leader.outcomes.withdrawn
+    visible = leader.events.visible
+    events = sorted(one for one in events if one[1] not in withdrawn and one[1] in visible)
+    reached_ms = leader.reached_ms(leader.now_ms)
     found: list[Unfinished] = []
-    targets: dict[int, int] = {}
-    settled_ms = None
-    offset = newest
-    while (target := await leader.earlier_offset(offset)) is not None:
-        targets[offset] = target
-        offset = target
-        firing = await leader.firing(offset)
-        # An earlier event has a lower position, unless both fired together.
-        if firing is None or (settled_ms is not None and firing.fired_ms < settled_ms):
-            break
-        if firing.position < first_unsettled(leader):
-            settled_ms = firing.fired_ms
-        elif event := await _unfinished(leader, offset, firing.position):
-            found.append(event)
-    if len(targets) - len(found) > _FINISHED_MAX:
-        _relink(leader, [newest, *(event.offset for event in found)], targets)
+
+    def describe(first: int, page: Page) -> None:
+        batch = page.batch
+        for row, (offset, position) in enumerate(events[first : first + batch.count]):
+            expires_ms = batch.expires(row)
+            if expires_ms is None or expires_ms > reached_ms:
+                found.append(Unfinished(offset, position, batch.key(row)))
+
+    await leader.events.visit(np.array([offset for offset, _ in events], np.int64), describe)
     return found
-
-
-async def _unfinished(leader: Partition, offset: int, position: int) -> Unfinished | None:
-    cursors = [group.cursor for group in leader.groups.values()]
-    is_open = any(list(cursor.unsettled(position, position + 1)) for cursor in cursors)
-    if (cursors and not is_open) or position in leader.outcomes.withdrawn:
-        return None
-    if position not in leader.events.visible:
-        return None
-    stored, row, _ = await leader.events.one(offset)
-    expires_ms = stored.batch.expires(row)
-    if expires_ms is not None and expires_ms <= leader.reached_ms(leader.now_ms):
-        return None
-    return Unfinished(offset, position, stored.batch.key(row))
 
 
 def _relink(leader: Partition, offsets: list[int], present: dict[int, int]) -> None:

@@ -33,7 +33,6 @@ class _Call(NamedTuple):
 
     message_id: bytes
     key: bytes | None
-    keeps: bool
     terms: Terms
 
 
@@ -46,7 +45,7 @@ class Superseder:
     async def write(
         self,
         leader: Partition,
-        effects: Iterable[Effects],
+        effects: Sequence[Effects],
         submit: Callable[[FiredEvents], Awaitable[T]],
         terms: Terms | None = None,
     ) -> T:
@@ -55,19 +54,18 @@ class Superseder:
         Raises:
             ChronosError: the effects may have been written. Repeating the request finishes it.
         """
-        calls = [call for some in effects for call in _calls(some, terms)]
         try:
-            fired = await self._look(leader, calls)
+            fired = await self._look(leader, _calls(effects, terms, Verb.KEEP))
             result = await submit(fired)
-            await self._withdraw(leader, calls, fired)
+            await self._withdraw(leader, _calls(effects, terms, Verb.REPLACE), fired)
         except WalError as error:
             raise errors.from_log_error(error) from error
         return result
 
-    async def _look(self, leader: Partition, calls: Sequence[_Call]) -> FiredEvents:
-        """Find the events that the keeps among some calls may rely on."""
+    async def _look(self, leader: Partition, calls: Iterable[_Call]) -> FiredEvents:
+        """Find the events that some keeps may rely on."""
         late_ms = leader.now_ms - LATE_CALL_MS
-        keeps = [one for one in calls if one.keeps and one.terms.called_ms <= late_ms]
+        keeps = [one for one in calls if one.terms.called_ms <= late_ms]
         if not keeps:
             return FiredEvents()
         ids = sorted({one.message_id for one in keeps})
@@ -76,19 +74,18 @@ class Superseder:
         read = {one.message_id for one in keeps if is_unknown and not one.terms.until_started}
         stored_from = leader.end_offset
         unstarted: set[int] = set()
-        by_position: dict[int, int] = {}
+        fired: list[int] = []
+        cancelled: list[int] = []
         for message_id, newest in zip(ids, await leader.offsets_of(ids), strict=True):
-            state = None if newest is None else event_state(leader.timers, newest)
-            if newest is not None and state is EventState.PENDING:
+            if newest is None:
+                continue
+            if (state := event_state(leader.timers, newest)) is EventState.PENDING:
                 unstarted.add(newest)
-                continue
-            if message_id in read:
-                continue
-            offset = newest
-            if newest is not None and state is EventState.CANCELLED:
-                offset = await leader.earlier_offset(newest)
-            if offset is not None and (event := await id_history.unfinished(leader, offset)):
-                by_position[event.position] = offset
+            elif message_id not in read:
+                (cancelled if state is EventState.CANCELLED else fired).append(newest)
+        fired += [one for one in await leader.earlier_offsets(cancelled) if one is not None]
+        events = await id_history.unfinished_among(leader, fired)
+        by_position = {event.position: event.offset for event in events}
         try:
             waiting = await self._withdrawer.unstarted(leader, by_position)
         except InvalidArgument as error:
@@ -98,18 +95,22 @@ class Superseder:
         return FiredEvents(unstarted, stored_from)
 
     async def _withdraw(
-        self, leader: Partition, calls: Sequence[_Call], fired: FiredEvents
+        self, leader: Partition, calls: Iterable[_Call], fired: FiredEvents
     ) -> None:
         """Withdraw the fired events that a write has replaced."""
-        names = set(fired.superseding)
+        replacements = dict(fired.superseding)
         if fired.is_repeat:
-            replacements = (one for one in calls if one.terms.until_started and not one.keeps)
-            names.update((one.message_id, one.key) for one in replacements)
-        superseded: set[int] = set()
-        for message_id, key in sorted(names, key=lambda name: name[0]):
-            superseded.update(await _superseded(leader, message_id, key))
-        events = [await id_history.unfinished(leader, offset) for offset in fired.overtaken]
-        overtaken = {event.position for event in events if event is not None}
+            repeated = [one for one in calls if one.terms.until_started]
+            replacements |= await _last_replacements(leader, repeated)
+        histories = await id_history.unfinished_before_each(leader, list(replacements.values()))
+        superseded = {
+            event.position
+            for (_, key), events in zip(replacements, histories, strict=True)
+            for event in events
+            if event.key == key
+        }
+        events = await id_history.unfinished_among(leader, fired.overtaken)
+        overtaken = {event.position for event in events}
         try:
             await self._withdrawer.supersede(leader, superseded, retries=True)
             await self._withdrawer.supersede(leader, overtaken - superseded, retries=False)
@@ -117,24 +118,24 @@ class Superseder:
             _warn(leader, error)
 
 
-def _calls(effects: Effects, shared: Terms | None) -> Iterator[_Call]:
-    verbs = effects.plain_verbs
-    batch = effects.batch
-    all_terms = effects.terms() if shared is None else dict.fromkeys(range(len(verbs)), shared)
-    for i, terms in all_terms.items():
-        if terms.called_ms:
-            yield _Call(batch.message_id(i), batch.key(i), verbs[i] == Verb.KEEP, terms)
+def _calls(effects: Sequence[Effects], shared: Terms | None, verb: Verb) -> Iterator[_Call]:
+    """Yield the keeps or the replacements that may apply to fired events."""
+    for some in effects:
+        if verb not in (verbs := some.plain_verbs):
+            continue
+        all_terms = some.terms() if shared is None else dict.fromkeys(range(len(verbs)), shared)
+        for i, terms in all_terms.items():
+            if terms.called_ms and verbs[i] == verb:
+                yield _Call(some.batch.message_id(i), some.batch.key(i), terms)
 
 
-async def _superseded(leader: Partition, message_id: bytes, key: bytes | None) -> list[int]:
-    """Return the positions of the unfinished events that precede an id's last replacement."""
-    replacement = await leader.read(
-        leader.stored_result, links.superseded_result_id(message_id, key)
-    )
-    if replacement is None:
-        return []
-    events = await id_history.unfinished_before(leader, replacement)
-    return [event.position for event in events if event.key == key]
+async def _last_replacements(
+    leader: Partition, calls: Sequence[_Call]
+) -> dict[tuple[bytes, bytes | None], int]:
+    """Return the offset of the last replacement for the id and key of each call, if there is one."""
+    names = {links.superseded_result_id(*call[:2]): call[:2] for call in calls}
+    results = await leader.read(leader.stored_results, list(names))
+    return {names[result_id]: offset for result_id, offset in results.items()}
 
 
 def _warn(leader: Partition, error: InvalidArgument) -> None:

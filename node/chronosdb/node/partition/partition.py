@@ -8,7 +8,7 @@ events themselves (`reading/`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -654,9 +654,9 @@ class Partition:
         """Return the offset of the event that holds each id, inside the dedup window."""
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
 
-    async def earlier_offset(self, offset: int) -> int | None:
-        """Return the offset of the last event that had fired under this event's id; see `links`."""
-        return await self.read(links.earlier, self._state, offset)
+    async def earlier_offsets(self, offsets: Sequence[int]) -> list[int | None]:
+        """Return the offset of the last event that had fired under each event's id; see `links`."""
+        return await self.read(links.earlier_of_each, self._state, offsets)
 
     def is_id_reserved(self, offset: int) -> bool:
         """Tell whether an event is pending, or was published inside the dedup window."""
@@ -674,6 +674,10 @@ class Partition:
     async def firing(self, offset: int) -> Firing | None:
         """Find where an event fired. Return None if that record is deleted."""
         return await self.events.firing(offset, self.end_position)
+
+    async def firings(self, offsets: Iterable[int]) -> dict[int, Firing]:
+        """Do as `firing` for many events, by offset. Those that it does not find are left out."""
+        return await self.events.firings(offsets, self.end_position)
 
     def stored_result(self, result_id: bytes) -> int | None:
         """Return the stored result of a request, or None if there is none.

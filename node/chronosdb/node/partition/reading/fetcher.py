@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, islice
 from typing import Final, TypeVar
@@ -15,7 +15,7 @@ from chronosdb.node.partition.reading.key_search import find_key
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.erased import hide_in_pages, hide_in_slices
-from chronosdb.node.partition.stored.firing import Firing, search
+from chronosdb.node.partition.stored.firing import Firing, search, take_nearby
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
 from chronosdb.node.partition.stored.records import Run
@@ -169,6 +169,22 @@ class Fetcher:
             if done[0] is not None:
                 return done[0]
         return None
+
+    async def firings(self, offsets: Iterable[int], end: int) -> dict[int, Firing]:
+        """Do as `firing` for many events. Those that fired close together share one search."""
+        wanted = set(offsets)
+        found: dict[int, Firing] = {}
+        for offset in sorted(wanted):
+            if offset not in wanted:
+                continue
+            wanted.remove(offset)
+            if (firing := await self.firing(offset, end)) is None:
+                continue
+            found[offset] = firing
+            if wanted:
+                fires = self.reader().fires(firing.position, end)
+                found |= await self.in_thread(partial(take_nearby, fires, wanted))
+        return found
 
     async def visit(self, offsets: Int64s, visitor: Callable[[int, Page], None]) -> None:
         """Read the events at `offsets`, calling `visitor(start index, batch)` for each batch."""

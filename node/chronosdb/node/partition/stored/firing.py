@@ -8,17 +8,19 @@ move.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.log_time import LogTime
-from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.node.partition.stored.reader import Fired, first_since
 from chronosdb.wal import Log, Record
 
 _SCAN_STEP_BYTES: Final = 4 * 1024 * 1024
+#: Reading this many further records costs about as much as a search.
+_NEARBY_RECORDS: Final = 8
 
 
 class Firing(NamedTuple):
@@ -48,6 +50,24 @@ def search(
             return
     if earliest is not None:
         yield from _scan(log, earliest.lsn, offset, end)
+
+
+def take_nearby(fires: Iterable[Fired], wanted: set[int]) -> dict[int, Firing]:
+    """Look for events in consecutive records, for as long as that is cheaper than searching.
+
+    Those that are found are removed from `wanted`, and returned by offset. This does blocking I/O.
+    """
+    found: dict[int, Firing] = {}
+    for count, fired in enumerate(fires, 1):
+        offsets = fired.due.offsets.tolist()
+        if hits := wanted.intersection(offsets):
+            wanted -= hits
+            for position, offset in enumerate(offsets, fired.start):
+                if offset in hits:
+                    found[offset] = Firing(position, fired.fired_ms)
+        if not wanted or count >= _NEARBY_RECORDS * (1 + len(found)):
+            break
+    return found
 
 
 def _bisect(log: Log, low: int, high: int, offset: int, due_ms: int) -> Firing | None:

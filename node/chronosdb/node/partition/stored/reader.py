@@ -347,6 +347,13 @@ class EventReader:
                 raise
         return joined(parts)
 
+    def fires(self, start: int, stop: int) -> Iterator[Fired]:
+        """Yield the FIRE records of a range of positions, up to the first that is unreadable."""
+        with suppress(OutOfRange, CorruptRecord):
+            while start < stop:
+                yield (fired := self._fire(start))
+                start = fired.stop
+
     def fire_times(self, start: int, stop: int) -> list[tuple[int, int]]:
         """List each position in a range at which the fire time changes, with that time."""
         return fire_times(self._fire, start, stop) or []

@@ -59,12 +59,12 @@ class StoredResults(View):
 
     def get_many(self, result_ids: Sequence[bytes]) -> dict[bytes, int]:
         """Return the results that exist for these ids, with far fewer reads than `get`."""
-        rows = zip(result_ids, self._store.get_many(result_ids), strict=True)
-        found = {
-            result_id: int.from_bytes(raw, "little") for result_id, raw in rows if raw is not None
-        }
-        for newer in (self._writing, self._fresh):
+        found: dict[bytes, int] = {}
+        for newer in filter(None, (self._writing, self._fresh)):
             found |= {result_id: newer[result_id] for result_id in result_ids if result_id in newer}
+        if others := [result_id for result_id in result_ids if result_id not in found]:
+            rows = zip(others, self._store.get_many(others), strict=True)
+            found |= {name: int.from_bytes(raw, "little") for name, raw in rows if raw is not None}
         return found
 
     def saved(self, result_id: bytes) -> int | None:

@@ -29,7 +29,7 @@ from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.effects import CHANGES, Effects, Terms, Verb
+from chronosdb.wire.effects import CHANGES, UNTIL_STARTED, Effects, Terms, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
 from chronosdb.wire.limits import MAX_TIME_MS
@@ -98,7 +98,10 @@ class EffectPlan:
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
         known = staging.find(self._ids) or [None] * len(self._ids)
-        self._read_existing(known)
+        earlier = [(i, offset) for i, offset in enumerate(known) if offset is not None]
+        self._read_existing(earlier)
+        #: The due times of the rescheduled events that late calls must compare with their own time.
+        self._rescheduled_ms = self._read_rescheduled(earlier)
         # An erasure blanks the effects that still wait for this partition.
         erased = set(flagged(self._batch)) if self._batch.has_targeted else ()
         for i, offset in enumerate(known):
@@ -281,7 +284,7 @@ class EffectPlan:
         if offset >= self._first_offset:
             due_ms = self._due_ms[self._new[offset - self._first_offset]]
         else:
-            due_ms = self._staging.state.timers.due_of(offset) or existing.delayed_to_ms
+            due_ms = self._rescheduled_ms.get(offset) or existing.delayed_to_ms
         return existing.key == self._batch.key(i) and due_ms > self._terms_of(i).called_ms
 
     def _looks_back(self, i: int, offset: int) -> bool:
@@ -295,6 +298,10 @@ class EffectPlan:
             # An event without a delay is due when it is stored, which is after the call. Yet it was
             # never pending.
             return self._terms_of(i).until_started or self._batch.due[row] != NOW
+        # Such a replacement supersedes all fired events of its id and key; see `_add_event`.
+        supersedes = self._verbs[i] == Verb.REPLACE and called_ms == UNTIL_STARTED
+        if supersedes and not staging.is_about_to_fire(offset):
+            return False
         has_fired = staging.event_state(offset) is EventState.FIRED
         is_late = staging.now_ms - called_ms >= LATE_CALL_MS
         return is_late and has_fired and staging.state.may_show(offset)
@@ -380,17 +387,20 @@ class EffectPlan:
         is_checked = self._verbs[i] == Verb.RESCHEDULE or self._batch.key_len[i] > 0
         return is_checked and (self._is_pending(offset) or self._is_repeat(i, offset))
 
-    def _read_existing(self, known: list[int | None]) -> None:
+    def _read_rescheduled(self, earlier: list[tuple[int, int]]) -> dict[int, int]:
+        if not (self._terms or self._default_terms.called_ms not in {0, UNTIL_STARTED}):
+            return {}
+        offsets = [offset for i, offset in earlier if self._looks_back(i, offset)]
+        return self._staging.state.timers.dues_of(offsets) if offsets else {}
+
+    def _read_existing(self, earlier: list[tuple[int, int]]) -> None:
         """Raise one ReadNeeded for all the existing events that are needed and not in memory."""
         self._read(
             (i, offset)
-            for i, offset in enumerate(known)
-            if offset is not None
-            and (
-                self._verbs[i] == Verb.PUBLISH
-                or self._needs_content(i, offset)
-                or self._looks_back(i, offset)
-            )
+            for i, offset in earlier
+            if self._verbs[i] == Verb.PUBLISH
+            or self._needs_content(i, offset)
+            or self._looks_back(i, offset)
         )
 
     def _read(self, wanted: Iterable[tuple[int, int]]) -> None:

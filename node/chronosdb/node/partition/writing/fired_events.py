@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
 from math import inf
 
 
@@ -21,8 +21,8 @@ class FiredEvents:
     stored_from: float = inf
     #: Set by the write: the fired events that were pending when their replacements were called.
     overtaken: Collection[int] = ()
-    #: Set by the write: the id and key of each replacement that supersedes fired events.
-    superseding: Collection[tuple[bytes, bytes | None]] = ()
+    #: Set by the write: the offset of each replacement that supersedes fired events, by id and key.
+    superseding: Mapping[tuple[bytes, bytes | None], int] = field(default_factory=dict)
     #: Set by the write if an earlier request has stored some or all of it.
     is_repeat: bool = False
 

@@ -7,8 +7,9 @@ have known it, and its link lasts at least as long. Links need feature level 5.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
+from typing import TypeAlias
 
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.state import PartitionState
@@ -17,18 +18,37 @@ from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 
+_Stored: TypeAlias = Callable[[bytes], int | None]
 
-def earlier(
-    state: PartitionState, offset: int, stored: Callable[[bytes], int | None] | None = None
-) -> int | None:
+
+def earlier(state: PartitionState, offset: int, stored: _Stored | None = None) -> int | None:
     """Follow an event's link, if it has one. A proposal passes its staging's `stored_result`."""
     if not state.results.has_links:
         return None
-    while result := (stored or state.results.get)(_result_id(offset)):
+    stored = stored or state.results.get
+    return _follow(state, stored(_result_id(offset)), stored)
+
+
+def earlier_of_each(state: PartitionState, offsets: Sequence[int]) -> list[int | None]:
+    """Do as `earlier` for many events, with few reads."""
+    if not state.results.has_links:
+        return [None] * len(offsets)
+    names = [_result_id(offset) for offset in offsets]
+    results = state.results.get_many(names)
+    return [
+        _follow(state, results[name], state.results.get) if name in results else None
+        for name in names
+    ]
+
+
+def _follow(state: PartitionState, result: int | None, stored: _Stored) -> int | None:
+    """Return the offset to which a link leads, given its stored result."""
+    while result:
         offset = result - 1
         # An event that a split has moved away still leads to those before it.
         if offset not in state.moved.offsets:
             return offset if state.dedup.is_known(offset) else None
+        result = stored(_result_id(offset))
     return None
 
 
