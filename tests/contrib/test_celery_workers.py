@@ -353,3 +353,20 @@ async def test_a_countdown_runs_once_through_a_killed_worker_and_a_failover_with
             await trio.to_thread.run_sync(scenario)
         finally:
             close_clients(nodes.servers)
+
+
+@pytest.mark.parametrize("then", ["nothing", "purge", "another group"])
+def test_revoking_replaces_only_the_tasks_that_have_not_run(site, db, name, then):
+    topic = f"{name}.celery"
+    ids = [site.send("record", "finished").id]
+    with db.consume(topic, group="celery", mode="shared") as events:
+        next(events).ack()
+    if then == "purge":
+        db.reset_group(topic, "celery", to="latest")
+    elif then == "another group":
+        db.create_group(topic, "audit")
+    ids += [site.send("record", "", countdown=countdown).id for countdown in (None, None, 86400)]
+    site.app.control.revoke(ids)
+    events = db.get_many(topic, [(one, None) for one in ids])
+    assert [one.meta.get("revoked") for one in events] == [None, True, True, True]
+    assert db.group(topic, "celery").lag == 3

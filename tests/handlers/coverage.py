@@ -62,6 +62,7 @@ EXEMPT = {
         " get_webhook",
         "It makes the same requests as a call that has a step.",
     ),
+    **_named("cancel_many", "A Celery revocation, which has a step, calls it."),
     **_named(
         "dlq.purge purge_dead_letters dlq.redrive schedules.pause pause_schedule schedules.resume"
         " resume_schedule schedules.trigger trigger_schedule webhooks.update update_webhook"

@@ -114,7 +114,7 @@ EXEMPT = {
     ),
     **_named(
         "publisher publish_batch get_many tail get_event_by_query cancel_event_by_query"
-        " reschedule_event_by_query reschedule_events get_schedule",
+        " reschedule_event_by_query reschedule_events get_schedule cancel_many",
         "It is another form of a call that has a rule.",
     ),
     **_named(

@@ -20,6 +20,7 @@ from chronosdb.client.administration.group_events import group_events, retry_now
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.splitting import wait_for_split
 from chronosdb.client.administration.webhooks import Webhooks
+from chronosdb.client.batch_lookup import BatchLookup, check_names
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.inbox import Inbox
@@ -27,7 +28,7 @@ from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
-from chronosdb.client.lookup import ChangeResult, Lookup, get_all
+from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import count_pending, list_pending, walk
@@ -557,18 +558,17 @@ class Client:
         return await self._look_up(topic, message_id, key, Lookup.get)
 
     async def get_many(
-        self, topic: str, events: Iterable[tuple[MessageId, Key | None]]
+        self, topic: str, events: Iterable[tuple[MessageId, Key | None]], *, home_only: bool = False
     ) -> list[StoredEvent | None]:
         """Look up several events at once, each by a pair of an id and a key; see `get`.
 
-        The results are in the order of `events`.
+        The results are in the order of `events`. With `home_only`, each is the event that a publish
+        with that id and key would meet, whatever its key. Only one partition is then asked for it.
         """
-        check_name("topic", topic)
-        names = [
-            (check_message_id(name), None if key is None else check_key(key))
-            for name, key in events
-        ]
-        return await self._topics.routed(topic, partial(get_all, self._cluster, topic, names))
+        lookup = partial(BatchLookup, self._cluster, topic, check_names(topic, events))
+        return await self._topics.routed(
+            topic, lambda count: lookup(count).get(home_only=home_only)
+        )
 
     async def story(
         self, topic: str, message_id: MessageId, *, key: Key | None = None
@@ -645,6 +645,16 @@ class Client:
         withdraw = m.WithdrawRetries if retries else m.Withdraw if queued else None
         cancel = partial(Lookup.change, due_ms=None, withdraw=withdraw)
         return await self._look_up(topic, message_id, key, cancel)
+
+    async def cancel_many(
+        self, topic: str, events: Iterable[tuple[MessageId, Key | None]], *, queued: bool = False
+    ) -> list[ChangeResult]:
+        """Cancel several events at once, each by a pair of an id and a key; see `cancel`.
+
+        The results are in the order of `events`. The call is not atomic: after an error, repeat it.
+        """
+        lookup = partial(BatchLookup, self._cluster, topic, check_names(topic, events))
+        return await self._topics.routed(topic, lambda count: lookup(count).cancel(queued=queued))
 
     async def reschedule(
         self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -10,7 +9,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, Story, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
-from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome, is_named_by
+from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
 from chronosdb.wire.text import text_id
 
 
@@ -110,36 +109,13 @@ class Lookup:
             else m.Change(0, topic, one, name, due_ms, count, self._key)
             for one in partitions
         ]
-        return [_outcome(reply) for reply in await self._cluster.call_each(requests)]
+        return [checked_outcome(one.outcome) for one in await self._cluster.call_each(requests)]
 
 
-async def get_all(
-    cluster: Cluster, topic: str, names: Sequence[tuple[bytes, bytes | None]], partitions: int
-) -> list[StoredEvent | None]:
-    """Look up many (id, key) pairs as `Lookup.get` does, in two rounds of pipelined requests.
-
-    The first round asks each event's home partition. The second asks all other partitions for the
-    events that are still missing.
-    """
-    searches = [IdSearch(key, message_id, partitions) for message_id, key in names]
-    found: list[StoredEvent | None] = [None] * len(names)
-
-    async def read(places: list[tuple[int, int]]) -> None:
-        requests = [m.Get(0, topic, one, names[i][0], partitions) for i, one in places]
-        for (i, partition), reply in zip(places, await cluster.call_each(requests), strict=True):
-            if reply.state and found[i] is None:
-                event = stored_event(partition, reply)
-                found[i] = event if is_named_by(event.key, names[i][1]) else None
-
-    await read([(i, search.home) for i, search in enumerate(searches)])
-    missing = [i for i, event in enumerate(found) if event is None]
-    await read([(i, one) for i in missing for one in sorted(searches[i].others)])
-    return found
-
-
-def _outcome(reply: m.Changed) -> Outcome:
-    if reply.outcome not in OUTCOMES:
+def checked_outcome(outcome: str) -> Outcome:
+    """Return the outcome that a node has reported. Raises ProtocolError for an unknown one."""
+    if outcome not in OUTCOMES:
         raise ProtocolError(
-            f"the node reported an unknown cancel or reschedule outcome: {reply.outcome!r}"
+            f"the node reported an unknown cancel or reschedule outcome: {outcome!r}"
         )
-    return reply.outcome
+    return outcome

@@ -48,6 +48,8 @@ REQUESTS = [
     ),
     (m.Transact(0, b"id", EFFECTS), f"publish session, {EFFECT_NEEDS}"),
     (m.Get(0, "idle", 0, b"a"), "read topic idle"),
+    (m.GetMany(0, "idle", 0, [b"a"]), "read topic idle"),
+    (m.CancelMany(0, "idle", 0, [(b"a", None)]), "change topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),

@@ -210,6 +210,7 @@ class SyncClient(SyncWrapper[Client]):
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)
     cancel = blocking(Client.cancel)
+    cancel_many = blocking(Client.cancel_many)
     cancel_where = blocking(Client.cancel_where)
     restore_cancelled = blocking(Client.restore_cancelled)
     reschedule = blocking(Client.reschedule)

@@ -12,7 +12,6 @@ chain's later step, or one whose event has another id. So each revocation is als
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -20,11 +19,11 @@ from typing import Final
 
 from kombu.serialization import loads
 
-from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded, Seams
+from chronosdb.client import Event, InvalidArgument, NotFound, Seams
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import revocation_lasts_ms
-from chronosdb.contrib.celery.names import GROUP
+from chronosdb.contrib.celery.revoked_copies import replace_waiting
 from chronosdb.contrib.celery.runtime import new_lock, run_each
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 from chronosdb.contrib.task_identity import event_id
@@ -32,9 +31,6 @@ from chronosdb.contrib.task_identity import event_id
 _WEEK_MS: Final = 7 * 24 * 3_600_000
 _SETTINGS: Final = {"retention_ms": _WEEK_MS, "dedup_window_ms": _WEEK_MS}
 _NOTES_MAX: Final = 200_000
-#: The states of a task that still needs revoking. "withdrawn" is among them, because an earlier
-#: revocation may have stopped between withdrawing the event and publishing the copy.
-_UNFINISHED: Final = {"waiting", "running", "retrying", "withdrawn"}
 
 
 def revoked_ids(envelope: Envelope) -> list[str]:
@@ -73,22 +69,18 @@ class Revocations:
         self._write([Event(payload=name.encode()) for name in ids])
 
     def withdraw(self, topics: Iterable[str], ids: list[str]) -> None:
-        """Replace the waiting tasks that have these ids with revoked copies."""
-        found = run_each(partial(self._find, ids=ids), list(topics))
-        notes = run_each(lambda place: self._revoke(*place), list(chain.from_iterable(found)))
-        if any(notes):
-            self._write(list(filter(None, notes)))
+        """Replace the waiting tasks that have these ids with revoked copies.
 
-    def _find(self, topic: str, ids: list[str]) -> list[tuple[str, str]]:
-        """Return the topic with each of the ids that may be unfinished there."""
-        if len(ids) <= 2:
-            return [(topic, name) for name in ids]
-        with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
-            # Count the pending tasks first: one that fires meanwhile then shows in the lag.
-            if self._db.count_pending(topic) or self._db.group(topic, GROUP).lag:
-                events = self._db.get_many(topic, [(name, None) for name in ids])
-                return [(topic, event.message_id) for event in events if event]
-        return []
+        A task that a worker has cannot be withdrawn. It gets an extra note, in the form that
+        workers of 0.3.0 look for.
+        """
+        revoke = partial(replace_waiting, self._db, ids=list(dict.fromkeys(ids)))
+        notes = [
+            Event(payload=event.message_id.encode(), message_id=str(event.meta["send_id"]))
+            for event in chain.from_iterable(run_each(revoke, list(topics)))
+        ]
+        if notes:
+            self._write(notes)
 
     def _write(self, notes: list[Event]) -> None:
         or_create(
@@ -137,44 +129,6 @@ class Revocations:
         if not _is_remembered(self._noted.get(event_id(envelope.task_id), 0), now_ms):
             return envelope
         return replace(envelope, revoked=True, headers=envelope.headers | {"eta": None})
-
-    def _revoke(self, topic: str, name: str) -> Event | None:
-        with suppress(NotFound):  # The topic is gone.
-            return self._replace(topic, name)
-        return None
-
-    def _replace(self, topic: str, name: str) -> Event | None:
-        """Replace a task's event in one topic with a copy that is marked as revoked.
-
-        If a worker has the task, it cannot be withdrawn. Then return an extra note, in the form
-        that workers of 0.3.0 look for.
-        """
-        story = self._db.story(topic, name)
-        if story is None or "send_id" not in (meta := story.event.meta) or meta.get("revoked"):
-            return None
-        outcome = story.of(GROUP)
-        send_id = str(meta["send_id"])
-        if story.event.state == "fired" and (outcome is None or outcome.state not in _UNFINISHED):
-            return None
-        if not self._withdraw(topic, name, story.event.key):
-            return Event(payload=name.encode(), message_id=send_id)
-        self._db.publish(
-            topic,
-            replace(Envelope.decode(story.event.payload), revoked=True).encode(),
-            message_id=name,
-            key=story.event.key,
-            meta={**meta, "revoked": True},
-            replace=True,
-            idempotency_key=f"revoke {send_id}",
-        )
-        return None
-
-    def _withdraw(self, topic: str, name: str, key: bytes | None) -> bool:
-        """Cancel a task's event, even if it has fired, and return whether that succeeded."""
-        try:
-            return self._db.cancel(topic, name, key=key, queued=True).outcome.endswith("cancelled")
-        except Overloaded:  # After a failover, the leader cannot tell who holds the event.
-            return False
 
 
 def _is_remembered(revoked_ms: int, now_ms: int) -> bool:

@@ -21,7 +21,6 @@ from chronosdb.contrib.task_identity import (
     Bands,
     Identity,
     is_schedule,
-    look_up,
     task_headers,
 )
 
@@ -53,16 +52,19 @@ class CeleryTasks:
                 continue
             identity = _identity(event, headers)
             if event.message_id == identity.first_id:
-                wanted[topic].add((identity.first_id, None))
+                wanted[topic].add((identity.first_id, event.key))
             for band in self._bands.beside(topic) if is_schedule(headers) else ():
                 for name in (identity.first_id, identity.second_id):
                     wanted[band].add((name, event.key))
-        for topic, some in wanted.items():
-            names = list(some)
-            found: Sequence[StoredEvent | None] = [None] * len(names)
-            with suppress(NotFound, AuthError):
-                found = self._db.get_many(topic, names)
-            self._stored.update({(topic, *one): at for one, at in zip(names, found, strict=True)})
+        for topic, names in wanted.items():
+            self._read(topic, list(names))
+
+    def _read(self, topic: str, names: Sequence[tuple[str, bytes | None]]) -> None:
+        """Look up the events that hold some ids, in the partitions to which their keys lead."""
+        found: Sequence[StoredEvent | None] = [None] * len(names)
+        with suppress(NotFound, AuthError):
+            found = self._db.get_many(topic, names, home_only=True)
+        self._stored.update({(topic, *one): at for one, at in zip(names, found, strict=True)})
 
     def committed(self) -> None:
         """Record that the transaction has taken effect."""
@@ -84,13 +86,13 @@ class CeleryTasks:
             rivals = identity.rivals(self._bands.beside(topic), self._waiting)
             if (topic, identity.first_id) in rivals:
                 name = identity.first_id
-            elif name == identity.first_id and self._is_taken(topic, name):
+            elif name == identity.first_id and self._is_taken(topic, name, event.key):
                 name = identity.second_id
             for place in sorted(rivals.keys() - {(topic, name)}):
                 tx.cancel(*place, key=event.key)
             replace = name == identity.second_id or (topic, name) in rivals
         else:
-            if name == identity.first_id and self._is_taken(topic, name):
+            if name == identity.first_id and self._is_taken(topic, name, event.key):
                 name = str(event.meta["send_id"])
             replace = False
         task = changed(without_header(event), message_id=name)
@@ -100,24 +102,25 @@ class CeleryTasks:
         self._open.setdefault((topic, name), {})[event.key] = Event(payload=payload, key=event.key)
         return True
 
-    def _look_up(self, topic: str, name: str, key: bytes | None = None) -> StoredEvent | None:
+    def _look_up(self, topic: str, name: str, key: bytes | None) -> StoredEvent | None:
         if (topic, name, key) not in self._stored:
-            self._stored[topic, name, key] = look_up(self._db, topic, name, key)
+            self._read(topic, [(name, key)])
         return self._stored[topic, name, key]
 
-    def _is_taken(self, topic: str, name: str) -> bool:
-        """Tell whether an event id is in use in a topic, or is about to be."""
+    def _is_taken(self, topic: str, name: str, key: bytes | None) -> bool:
+        """Tell whether an event id is in use where a task with `key` goes, or is about to be."""
         place = topic, name
-        return place in self._open or place in self._recent or bool(self._look_up(*place))
+        return place in self._open or place in self._recent or bool(self._look_up(*place, key))
 
     def _waiting(self, topic: str, name: str, key: bytes | None) -> Event | StoredEvent | None:
-        """Return the task that waits under an id and key, even if it has not reached its topic."""
+        """Return the task that waits under an id, even if it has not reached its topic.
+
+        A stored one may have another key. A remembered task of that id has then arrived and ended.
+        """
         place = topic, name
         found = self._open.get(place, {}).get(key) or self._look_up(*place, key)
-        if found is None and (recent := self._recent.get(place, {}).get(key)):
-            # If an event with another key has the id by now, the remembered task has arrived and
-            # ended.
-            return None if key and self._look_up(*place) else recent
+        if found is None:
+            return self._recent.get(place, {}).get(key)
         return None if isinstance(found, StoredEvent) and found.state != "pending" else found
 
 

@@ -17,6 +17,8 @@ Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
 EventId: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
 MAX_GUARD_IDS: Final = 1024
+#: The most ids in one `GetMany` or `CancelMany`.
+MAX_BATCH_IDS: Final = 1000
 #: For how long a call has been waiting to be sent, in ms.
 Waited: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 #: The states of an event, by their code in `Published.states`.
@@ -147,4 +149,27 @@ class Get(PartitionRequest[GetReply], frozen=True, array_like=True, tag=22):
     """Request an event by message id."""
 
     message_id: EventId
+    partitions: ChosenOf = 0
+
+
+class GotMany(Answer, frozen=True, array_like=True, tag=622):
+    """The events of the first `answered` ids of a `GetMany`, each with the index of its id.
+
+    An unknown id has no entry. To limit its size, the response may leave later ids unanswered.
+    """
+
+    large = True
+
+    answered: Annotated[int, Meta(ge=1, le=MAX_BATCH_IDS)]
+    events: list[tuple[Count, GetReply]]
+
+
+class GetMany(PartitionRequest[GotMany], frozen=True, array_like=True, tag=621):
+    """Request the events that have some message ids."""
+
+    large = True
+    level = 6
+    feature = "looking up many events"
+
+    message_ids: Annotated[list[EventId], Meta(min_length=1, max_length=MAX_BATCH_IDS)]
     partitions: ChosenOf = 0

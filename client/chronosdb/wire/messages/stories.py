@@ -18,7 +18,7 @@ from chronosdb.wire.messages.base import (
     PartitionRequest,
 )
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
-from chronosdb.wire.messages.events import GetReply
+from chronosdb.wire.messages.events import MAX_BATCH_IDS, GetReply
 from chronosdb.wire.messages.pending import CancelId, Changed, PageRows
 
 #: The events in one `GroupEventsPage`, each of which may have a traceback.
@@ -155,6 +155,29 @@ class RetryNow(PartitionRequest[RetriedNow], frozen=True, array_like=True, tag=3
     group: Name
     ids: Annotated[list[RawId], Meta(max_length=MAX_RETRY_IDS)] | None
     position: Count
+
+
+class CancelledMany(Answer, frozen=True, array_like=True, tag=624):
+    """The outcome for each event of a `CancelMany`, as in `Changed`."""
+
+    large = True
+
+    outcomes: list[str]
+
+
+class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, tag=623):
+    """Cancel several events, each named by an id and a key. With `queued`, do as `Withdraw` does.
+
+    The request is not atomic.
+    """
+
+    large = True
+    level = 6
+    feature = "cancelling many events"
+
+    events: Annotated[list[tuple[RawId, Key | None]], Meta(max_length=MAX_BATCH_IDS)]
+    queued: bool = False
+    partitions: ChosenOf = 0
 
 
 class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336):

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+import numpy as np
+
 from chronosdb.node.broker.router import Router, await_callback_in_time
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.stored.reader import Slice
@@ -19,6 +21,7 @@ from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.events import STATES, states_of
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
+_GET_MANY_BYTES: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +63,19 @@ async def get(partition: Partition, request: m.Get) -> m.GetReply:
     if found is None:
         return NO_EVENT
     return encode_event(partition, found, await partition.events.one(found.offset))
+
+
+async def get_many(partition: Partition, request: m.GetMany) -> m.GotMany:
+    """Look up events by their ids, and read as many of them as fit into a response."""
+    found = list((await partition.read(partition.find_many, request.message_ids)).items())
+    offsets = np.array([one.offset for _, one in found], np.int64)
+    pages = await partition.events.pages(offsets, _GET_MANY_BYTES) if found else []
+    rows = (Slice(page, row, row + 1) for page in pages for row in range(page.batch.count))
+    events = [
+        (i, encode_event(partition, one, row)) for (i, one), row in zip(found, rows, strict=False)
+    ]
+    answered = found[len(events)][0] if len(events) < len(found) else len(request.message_ids)
+    return m.GotMany(NO_REQUEST, answered, events)
 
 
 def encode_placement(placement: Placement) -> m.Published:

@@ -25,6 +25,7 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.split_messages import EraseLoans
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded
@@ -96,6 +97,53 @@ class Withdrawer:
             plan = await self._withdraw(leader, own, {}, retries=retries)
             outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
+
+    async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
+        """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""
+        names = request.events
+        outcomes: list[Outcome] = ["not_found"] * len(names)
+
+        async def cancel(i: int) -> None:
+            change = partial(leader.change, names[i][0], None, key=names[i][1])
+            outcomes[i] = await await_callback_in_time(change)
+
+        await run_each(range(len(names)), cancel, len(names))
+        if not request.queued:
+            return m.CancelledMany(NO_REQUEST, list(outcomes))
+        offsets = await leader.offsets_of([message_id for message_id, _ in names])
+        newest = {i: offset for i, offset in enumerate(offsets) if offset is not None}
+        fired = {i: offset for i, offset in newest.items() if outcomes[i] == "already_fired"}
+        firings = await leader.firings(fired.values())
+        own = [(i, firings[offset].position) for i, offset in fired.items() if offset in firings]
+        histories = await id_history.unfinished_before_each(leader, list(newest.values()))
+        earlier = [
+            (i, event.position)
+            for i, events in zip(newest, histories, strict=True)
+            for event in events
+            if is_named_by(event.key, names[i][1])
+        ]
+        by_position = await self._withdraw_each(leader, {at for _, at in (*own, *earlier)})
+        for i, position in own:
+            outcomes[i] = by_position[position]
+        for i, position in earlier:
+            outcomes[i] = _combined(outcomes[i], by_position[position])
+        return m.CancelledMany(NO_REQUEST, list(outcomes))
+
+    async def _withdraw_each(self, leader: Partition, positions: set[int]) -> dict[int, Outcome]:
+        """Withdraw fired events, and return the outcome for each position."""
+        outcomes: dict[int, Outcome] = {}
+        for own in _nearby(leader, positions):
+            plan = await self._withdraw(leader, own, {}, retries=False)
+            given_up = RunSet(
+                run for runs in (*plan.by_group.values(), plan.earlier) for run in runs
+            )
+            for position in (one for run in own for one in range(*run)):
+                if position in leader.outcomes.withdrawn:
+                    outcomes[position] = "cancelled"
+                else:
+                    is_partly = position in given_up
+                    outcomes[position] = "partly_cancelled" if is_partly else "already_fired"
+        return outcomes
 
     async def supersede(
         self, leader: Partition, positions: Iterable[int], *, retries: bool

@@ -704,6 +704,17 @@ class Partition:
             event_state(self._state.timers, offset), offset, self._state.timers.due_of(offset)
         )
 
+    def find_many(self, ids: Sequence[bytes]) -> dict[int, Found]:
+        """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
+        state = self._state
+        known = enumerate(state.dedup.find(ids) or ())
+        offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
+        moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
+        return {
+            i: Found(event_state(state.timers, at), at, moved_ms.get(at))
+            for i, at in offsets.items()
+        }
+
     def change(
         self,
         message_id: bytes,

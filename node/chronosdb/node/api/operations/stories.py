@@ -25,6 +25,18 @@ async def _story(backend: Backend, leader: Partition, request: m.GetStory) -> m.
     return await backend.stories.with_outcomes(leader, found, event)
 
 
+@requests.declare("get_many", m.GetMany, Action.READ, SCAN)
+async def _get_many(_: Backend, leader: Partition, request: m.GetMany) -> m.GotMany:
+    return await events.get_many(leader, request)
+
+
+@requests.declare("cancel_many", m.CancelMany, Action.CHANGE, SCAN, gated=True)
+async def _cancel_many(
+    backend: Backend, leader: Partition, request: m.CancelMany
+) -> m.CancelledMany:
+    return await backend.withdrawer.cancel_many(leader, request)
+
+
 @requests.declare("list_group_events", m.ListGroupEvents, Action.READ, SCAN)
 async def _list(
     backend: Backend, leader: Partition, request: m.ListGroupEvents
