@@ -11,6 +11,7 @@ from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
+from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.topics import Topics
 from chronosdb.common.bulk import PendingFilter, Step
 from chronosdb.wire import messages as m
@@ -34,8 +35,7 @@ async def list_pending(
     """
     cursors = [_Cursor(cluster, selection, index, partitions) for index in range(partitions)]
     heap: list[tuple[int, int, int, StoredEvent]] = []
-    for number, cursor in enumerate(cursors):
-        await _push(heap, number, cursor)
+    await each(lambda number: _push(heap, number, cursors[number]), range(partitions))
     while heap:
         *_, number, event = heapq.heappop(heap)
         yield event
@@ -52,7 +52,7 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
 
 
 async def walk(topics: Topics, topic: str, step: Step, *, is_dry: bool) -> None:
-    """Call `step` for every page of each partition, one partition after another.
+    """Call `step` for every page of each partition, several partitions at a time.
 
     `step` returns the place at which its partition's next page begins, or None after the last page.
 
@@ -60,13 +60,15 @@ async def walk(topics: Topics, topic: str, step: Step, *, is_dry: bool) -> None:
         Conflict: the topic was split during a dry run, which would then count some events twice.
     """
 
+    async def finish(partition: int) -> None:
+        after = await step(partition, None)
+        while after is not None:
+            after = await step(partition, after)
+
     async def visit(partitions: range) -> None:
         if is_dry and partitions.start:
             raise Conflict(f"topic {topic!r} was split during this dry run: repeat it")
-        for partition in partitions:
-            after = await step(partition, None)
-            while after is not None:
-                after = await step(partition, after)
+        await each(finish, partitions)
 
     await topics.change_all(topic, visit)
 

@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, Final, Self, TypeAlias
 
 import anyio
@@ -22,6 +23,7 @@ from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
+from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE
 from chronosdb.client.topics import Topics
 from chronosdb.common.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.common.json_payload import decode_json
@@ -121,6 +123,7 @@ class Pages:
         self._create_group = create_group
         #: The (partition, position) pairs left to read; None before the first page.
         self._places: deque[tuple[int, int]] | None = None
+        self._first_pages: dict[int, m.DeadLettersPage] = {}
 
     def __aiter__(self) -> Self:
         return self
@@ -132,21 +135,34 @@ class Pages:
             raise StopAsyncIteration
         partition, position = self._places[0]
         request = m.ListDeadLetters(0, self._name, partition, position, PAGE_ROWS)
-        page = await self._cluster.call(request)
+        is_read_ahead = partition in self._first_pages
+        page = await (self._cluster.call(request) if position else self._first_page(partition))
         found = _letters(self._name, partition, page, self._filter)
-        if found and self._create_group and page.since_ms is None:
-            # Redrive ids depend on the group's creation time, so create the group and read the page
-            # again. A request that settles no letters does just that.
-            nothing = encode_runs(())
-            await self._cluster.call(
-                m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
-            )
+        # A redrive must not publish what has been purged or erased since a page was read ahead.
+        if found and self._create_group and (is_read_ahead or page.since_ms is None):
+            if page.since_ms is None:
+                # Redrive ids depend on the group's creation time, so create the group first. A
+                # request that settles no letters does just that.
+                nothing = encode_runs(())
+                await self._cluster.call(
+                    m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
+                )
             page = await self._cluster.call(request)
             found = _letters(self._name, partition, page, self._filter)
         self._places.popleft()
         if page.next is not None:
             self._places.appendleft((partition, page.next))
         return found
+
+    async def _first_page(self, partition: int) -> m.DeadLettersPage:
+        """Return a partition's first page, which is read together with those of the next ones."""
+        assert self._places is not None
+        if partition not in self._first_pages:
+            following = [one for one, _ in islice(self._places, PARTITIONS_AT_ONCE)]
+            requests = [m.ListDeadLetters(0, self._name, one, 0, PAGE_ROWS) for one in following]
+            pages = await self._cluster.call_each(requests)
+            self._first_pages = dict(zip(following, pages, strict=True))
+        return self._first_pages.pop(partition)
 
     async def _partitions(self) -> int:
         """Return the partition count of the dead-letter topic, or 0 if it does not exist yet."""

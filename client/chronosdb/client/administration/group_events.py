@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from uuid import UUID
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import GroupEvent, page_events
+from chronosdb.client.runtime.concurrency import PARTITIONS_AT_ONCE
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
@@ -23,17 +25,22 @@ async def group_events(
     """Yield a group's events in `state`, one partition after another."""
     if state not in {None, "running", "retrying"}:
         raise InvalidArgument(f'state must be "running" or "retrying", not {quoted(state)}')
+
+    def request(index: int, position: int = 0) -> m.ListGroupEvents:
+        return m.ListGroupEvents(0, topic, index, group, state, position, MAX_GROUP_EVENTS)
+
+    first_pages: deque[m.GroupEventsPage] = deque()
     for index in range(partitions):
-        position: int | None = 0
-        while position is not None:
-            page = await cluster.call(
-                m.ListGroupEvents(0, topic, index, group, state, position, MAX_GROUP_EVENTS)
-            )
+        if not first_pages:
+            following = range(index, partitions)[:PARTITIONS_AT_ONCE]
+            first_pages += await cluster.call_each(list(map(request, following)))
+        page: m.GroupEventsPage | None = first_pages.popleft()
+        while page is not None:
             events = page_events("fired", index, page)
             positions = checked_column("positions", page.positions, len(events))
             for row in zip(events, positions, page.outcomes, strict=True):
                 yield GroupEvent(*row)
-            position = page.next
+            page = None if page.next is None else await cluster.call(request(index, page.next))
 
 
 async def retry_now(

@@ -140,7 +140,8 @@ async def _publish(
         topic, partitions, columns, pieces, acks, reusing=reusing, connection_to=cluster.open
     )
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
-    one_by_one = reusing is not None and len(set(columns.ids)) < len(columns.ids)
+    may_overtake = reusing is not None and len(pieces) > len(groups)
+    one_by_one = may_overtake and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
     try:
         responses = await cluster.call_all(

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from itertools import compress
 from typing import Self
 
 import anyio
@@ -16,6 +17,7 @@ from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.replay.source import Source, Wakeup, after_split, ahead_bytes, fix_end_points
+from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.topics import Topics
 from chronosdb.common.arguments import check_count
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
@@ -190,10 +192,8 @@ class Replay:
         chosen = likely_partitions(options.key, count) if self._follow else {home}
         if self._places:  # A resumed replay has already chosen.
             return sorted(chosen.union(self._places))
-        for partition in others:
-            if partition not in chosen and await self._has_events(partition):
-                chosen.add(partition)
-        return sorted(chosen)
+        others = [partition for partition in others if partition not in chosen]
+        return sorted(chosen.union(compress(others, await each(self._has_events, others))))
 
     async def _has_events(self, partition: int) -> bool:
         """Tell whether a partition has any event that this replay selects."""
