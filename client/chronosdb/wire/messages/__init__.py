@@ -82,5 +82,15 @@ LARGE_TAGS: Final = frozenset(kind.__struct_config__.tag for kind in _KINDS if k
 NEEDS_LEVEL_1: Final = {kind: kind.feature for kind in _KINDS if kind.level == 1}
 
 encode = msgspec.msgpack.Encoder().encode
-decode_from_client = msgspec.msgpack.Decoder(ClientMessage).decode
 decode_from_server = msgspec.msgpack.Decoder(ServerMessage).decode
+
+if TYPE_CHECKING:
+    decode_from_client = msgspec.msgpack.Decoder(ClientMessage).decode
+else:
+
+    def __getattr__(name: str) -> object:
+        """Build the decoder of requests on first use. That is slow, and a client never needs it."""
+        if name != "decode_from_client":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        decode = globals()[name] = msgspec.msgpack.Decoder(ClientMessage).decode
+        return decode
