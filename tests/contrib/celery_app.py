@@ -141,6 +141,12 @@ def broken() -> None:
     raise LookupError
 
 
+@shared_task(name="bulky", ignore_result=True, store_errors_even_if_ignored=True)
+def bulky() -> str:
+    """Return more than a message can hold."""
+    return "x" * 5 * 2**20
+
+
 @shared_task(name="gated", bind=True)
 def gated(task, countdown: float) -> None:
     """Retry once, when the file "go" exists."""

@@ -39,6 +39,8 @@ class Site:
 
     def __init__(self, url: str, directory: Path, **settings: object) -> None:
         self.directory = directory
+        #: Where the next processes find another version of ChronosDB, if they are to use one.
+        self.sources = ""
         self.app = make_app(url, directory, **settings)
         self._settings = json.dumps({"url": url, **settings})
         (directory / "runs").touch()
@@ -49,7 +51,9 @@ class Site:
     @property
     def environment(self) -> dict[str, str]:
         """The variables with which another process imports this application from `celery_app`."""
-        path = filter(None, (str(Path(__file__).parent), os.environ.get("PYTHONPATH")))
+        path = filter(
+            None, (str(Path(__file__).parent), self.sources, os.environ.get("PYTHONPATH"))
+        )
         own = {"TEST_CELERY": self._settings, "PYTHONPATH": os.pathsep.join(path)}
         return os.environ | own | {"C_FORCE_ROOT": "1", "PYTHONFAULTHANDLER": "1"}
 

@@ -14,6 +14,7 @@ import trio
 from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 
+from chronosdb.client import InvalidArgument
 from chronosdb.client.sync import connect
 from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
@@ -224,7 +225,9 @@ def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, n
         monkeypatch.setattr(Revocations, "withdraw", count_and_withdraw)
         ids = [site.send("record", str(n), countdown=86400).id for n in range(5)]
         site.app.control.revoke(ids[:4])
-    assert any(b"revoke" in event.payload for event in heard)
+        sent = list(db.replay(broadcasts, by="published"))
+    assert sum(b"revoke" in event.payload for event in heard) == 1
+    assert len(sent) == len(heard)
     assert [event.message_id for event in db.pending(f"{name}.celery")] == ids[4:]
 
 
@@ -370,3 +373,13 @@ def test_revoking_replaces_only_the_tasks_that_have_not_run(site, db, name, then
     events = db.get_many(topic, [(one, None) for one in ids])
     assert [one.meta.get("revoked") for one in events] == [None, True, True, True]
     assert db.group(topic, "celery").lag == 3
+
+
+@pytest.mark.parametrize("way", ["chain", "link"])
+def test_a_next_step_that_is_too_large_calls_the_errback(shop, way):
+    tasks = shop.app.tasks
+    first, step = tasks["bulky"].s(), tasks["record"].s()
+    canvas = chain(first, step) if way == "chain" else first.set(link=step)
+    result = canvas.on_error(tasks["record"].si(f"errback of {way}")).delay()
+    until(lambda: shop.times(f"errback of {way}"))
+    assert isinstance(shop.app.AsyncResult(result.id).result, InvalidArgument)

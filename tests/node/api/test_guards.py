@@ -1,4 +1,4 @@
-"""Publishes with a guard."""
+"""Publishes with a guard, and `get_many`."""
 
 import pytest
 
@@ -57,3 +57,12 @@ async def test_an_id_that_must_be_absent_is_checked_in_its_partition(autojump_cl
 async def test_a_guard_needs_a_plain_replace(db):
     with pytest.raises(InvalidArgument, match="needs replace=True"):
         await db.publish("t", b"", message_id="a", guard=LIKE)
+
+
+async def test_get_many_answers_as_get_does(db):
+    await db.create_topic("wide", 4)
+    for name, key in [("a", None), ("b", "ann"), ("c", "bob")]:
+        await db.publish("wide", name, message_id=name, key=key, after=60)
+    names = [(name, key) for name in "abcd" for key in (None, "ann")]
+    expected = [await db.get("wide", name, key=key) for name, key in names]
+    assert await db.get_many("wide", names) == expected

@@ -163,8 +163,10 @@ class Broker:
             return
         if ids := revoked_ids(envelope):
             # The notes come first, so that a worker which starts now misses nothing. Running
-            # workers must hear of it before the slower work on the queues.
+            # workers must hear of it before the slower work on the bindings and the queues.
             self.revocations.note(ids)
+            if not is_offline():
+                self.mailboxes.send_early(envelope, send_id)
             self._publish_through_exchange(envelope, send_id, mandatory=mandatory)
             self.revocations.withdraw(self._topics_of_tasks(), ids)
         else:

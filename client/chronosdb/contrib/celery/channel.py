@@ -17,7 +17,7 @@ from chronosdb.client import ChronosError, ConnectionLost
 from chronosdb.contrib.celery.bindings import Binding
 from chronosdb.contrib.celery.broker import Broker, Exchange
 from chronosdb.contrib.celery.consumers import Consumer
-from chronosdb.contrib.celery.continuation import is_sending_task
+from chronosdb.contrib.celery.continuation import for_errbacks, is_sending_task, may_be_continuation
 from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
@@ -288,7 +288,12 @@ class Channel(StdChannel):
         envelope, send_id = message
         envelope.exchange = exchange or ""
         envelope.routing_key = routing_key or ""
-        self.broker.publish(envelope, send_id, mandatory=mandatory)
+        try:
+            self.broker.publish(envelope, send_id, mandatory=mandatory)
+        except ChronosError as error:
+            if error.retryable or not may_be_continuation():
+                raise
+            raise for_errbacks(error) from None
 
     # ---- consuming ---------------------------------------------------------------------------
 

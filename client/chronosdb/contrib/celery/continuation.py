@@ -16,6 +16,9 @@ from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from kombu.exceptions import EncodeError
+
+from chronosdb.client import ChronosError
 from chronosdb.contrib.celery.runtime import new_id
 
 _CHORD_UNLOCK: Final = "celery.chord_unlock"
@@ -61,6 +64,22 @@ def is_continuation() -> bool:
 def may_be_continuation() -> bool:
     """Like `is_continuation`, but also true in doubt, as without `name_continuations`."""
     return _send().may_be_continuation
+
+
+def for_errbacks(error: ChronosError) -> ChronosError:
+    """Return the refusal of a continuation, such as a too large one, as Celery must see it.
+
+    Only after an `EncodeError` does Celery fail the chain and call its errbacks. The result is one,
+    and is otherwise the same error, also when a result back end stores it.
+    """
+    kind = type(error)
+    members = {
+        "__module__": kind.__module__,
+        "__reduce__": lambda _: (kind, error.args, vars(error)),
+    }
+    both: ChronosError = type(kind.__name__, (kind, EncodeError), members)(error.message)
+    vars(both).update(vars(error))
+    return both
 
 
 def name_continuations() -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
-from chronosdb.client import ChronosError, ConnectionLost, Event, ReplayedEvent, Seams
+from chronosdb.client import ChronosError, ConnectionLost, Event, NotFound, ReplayedEvent, Seams
 from chronosdb.client.sync import SyncClient, SyncTail
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
@@ -226,6 +226,11 @@ class Mailboxes:
         topic = self._names.broadcast(envelope.exchange)
         send = partial(store, self._db, topic, envelope, send_id)
         or_create(send, partial(self.create, envelope.exchange))
+
+    def send_early(self, envelope: Envelope, send_id: str) -> None:
+        """Do as `send` if any process has ever listened. A later `send` then adds nothing."""
+        with suppress(NotFound):
+            store(self._db, self._names.broadcast(envelope.exchange), envelope, send_id)
 
     def send_all(self, notices: Sequence[Notice]) -> None:
         """Do as `send` for messages of one exchange that are not tasks."""

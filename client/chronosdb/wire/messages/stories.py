@@ -175,7 +175,7 @@ class CancelMany(PartitionRequest[CancelledMany], frozen=True, array_like=True, 
     level = 6
     feature = "cancelling many events"
 
-    events: Annotated[list[tuple[RawId, Key | None]], Meta(max_length=MAX_BATCH_IDS)]
+    events: Annotated[list[tuple[RawId, Key | None]], Meta(min_length=1, max_length=MAX_BATCH_IDS)]
     queued: bool = False
     partitions: ChosenOf = 0
 

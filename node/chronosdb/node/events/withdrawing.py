@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby, starmap
@@ -25,10 +25,9 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.split_messages import EraseLoans
-from chronosdb.node.runtime.tasks import run_each
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument, Overloaded
+from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.routing import Outcome, is_named_by
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
@@ -101,13 +100,7 @@ class Withdrawer:
     async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
         """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""
         names = request.events
-        outcomes: list[Outcome] = ["not_found"] * len(names)
-
-        async def cancel(i: int) -> None:
-            change = partial(leader.change, names[i][0], None, key=names[i][1])
-            outcomes[i] = await await_callback_in_time(change)
-
-        await run_each(range(len(names)), cancel, len(names))
+        outcomes: list[Outcome] = await await_callback_in_time(partial(_cancel_all, leader, names))
         if not request.queued:
             return m.CancelledMany(NO_REQUEST, list(outcomes))
         offsets = await leader.offsets_of([message_id for message_id, _ in names])
@@ -276,6 +269,27 @@ class Withdrawer:
 
     def _kafka_groups(self, leader: Partition) -> set[str]:
         return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
+
+
+def _cancel_all(
+    leader: Partition,
+    names: Sequence[tuple[bytes, bytes | None]],
+    done: Callable[[list[Outcome] | ChronosError], None],
+) -> None:
+    """Cancel the pending events of some ids and keys. Call `done` once, when all have a result."""
+    outcomes: dict[int, Outcome] = {}
+    errors: list[ChronosError] = []
+
+    def note(i: int, result: Outcome | ChronosError) -> None:
+        if isinstance(result, ChronosError):
+            errors.append(result)
+        else:
+            outcomes[i] = result
+        if len(outcomes) + len(errors) == len(names):
+            done(errors[0] if errors else [outcomes[at] for at in range(len(names))])
+
+    for i, (message_id, key) in enumerate(names):
+        leader.change(message_id, None, partial(note, i), key)
 
 
 def _page_size(leader: Partition) -> int:
