@@ -27,6 +27,7 @@ from bench.pieces import (
     catch_up,
     celery,
     churn,
+    cliffs,
     compaction,
     connections,
     dashboard,
@@ -52,6 +53,7 @@ from bench.pieces import (
     replay,
     replication,
     restart,
+    revoke,
     scale,
     secure,
     split,
@@ -80,6 +82,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "pending": pending.piece,
     "restart": restart.piece,
     "partitions": partitions.piece,
+    "cliffs": cliffs.piece,
     "idle": idle.piece,
     "replication": replication.piece,
     "dashboard": dashboard.piece,
@@ -105,11 +108,12 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "churn": churn.piece,
     "bullmq": bullmq.piece,
     "celery": celery.piece,
+    "revoke": revoke.piece,
     "jobs": jobs.piece,
 }
 
 #: Pieces that need another system, and are recorded with the comparison.
-_COMPARISONS: Final = ("bullmq", "celery", "jobs")
+_COMPARISONS: Final = ("bullmq", "celery", "revoke", "jobs")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
 _EXPLICIT_ONLY: Final = (
     "capacity",
@@ -126,6 +130,7 @@ _EXPLICIT_ONLY: Final = (
     "tenants",
     "limits",
     "churn",
+    "cliffs",
     *_COMPARISONS,
 )
 
