@@ -1,0 +1,79 @@
+"""Measures the rows on a site of each shape."""
+
+from __future__ import annotations
+
+import statistics
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+from bench.host import free_ports
+from bench.node_process import NodeProcess
+from chronosdb.node.configuration.origins import ORIGINS, SUBNETS
+from chronosdb.testing import LocalNode
+from tests.costs.meter import Cost, Meter, http_cost
+from tests.costs.rows import MANY, ROWS
+from tests.costs.sites import SHAPES, hook_url, site
+
+#: A call may have to fill a cache first, or meet a keep-alive. Its cost is the least of some tries.
+_TRIES = 4
+_NET = "127.0.0.1/32"
+
+
+def names_of(shape):
+    """Return the rows that are measured in a shape."""
+    return [name for name in ROWS if name in MANY or SHAPES[shape].ids == 1]
+
+
+@contextmanager
+def counting(shape):
+    """Yield a function that returns the cost of a row. It tries no more once that is `expected`."""
+    with (
+        hook_url() as hook,
+        LocalNode(webhook_allow=ORIGINS.read(hook), webhook_allow_net=SUBNETS.read(_NET)) as node,
+        Meter(node.address) as meter,
+        site(
+            SHAPES[shape], measured=meter.address, direct=node.address, url=node.url, hook=hook
+        ) as own,
+    ):
+
+        def cost(name, expected=None):
+            costs = []
+            while len(costs) < _TRIES and expected not in costs:
+                with own.stack:
+                    call = ROWS[name](own)
+                    costs.append((http_cost if name.startswith("http.") else meter.cost)(call))
+            return expected if expected in costs else Cost(*map(min, zip(*costs, strict=True)))
+
+        yield cost
+
+
+@contextmanager
+def timing(shape):
+    """Yield a function that returns the median CPU time of a real node for a row, in seconds."""
+    http = f"127.0.0.1:{free_ports(1)[0]}"
+    with (
+        tempfile.TemporaryDirectory() as home,
+        hook_url() as hook,
+        NodeProcess(
+            Path(home), ["--http", http, "--webhook-allow", hook, "--webhook-allow-net", _NET]
+        ) as node,
+        site(
+            SHAPES[shape],
+            measured=node.address,
+            direct=node.address,
+            url=f"http://{http}",
+            hook=hook,
+        ) as own,
+    ):
+        node.wait_until_idle()
+
+        def once(name):
+            with own.stack:
+                call = ROWS[name](own)
+                own.admin.ping()
+                before_s = node.cpu_s()
+                call()
+                return node.cpu_s() - before_s
+
+        yield lambda name: statistics.median([once(name) for _ in range(_TRIES)][1:])

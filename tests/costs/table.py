@@ -1,0 +1,46 @@
+"""The recorded tables, which are in the manual, and the rule that they must obey."""
+
+from __future__ import annotations
+
+from bench.document import replaced
+from tests.costs.meter import Cost
+from tests.costs.rows import ROWS
+from tests.costs.sites import PLAIN, SHAPES
+from tests.tidy.repository import ROOT
+
+PAGE = ROOT / "docs/measured/operations.md"
+OPTION = "an option"
+
+
+def write(section, cells):
+    """Replace a table of the page. `cells` has a value for each row and shape that was measured."""
+    lines = [f"| Operation | {' | '.join(SHAPES)} |", "|---|" + "---:|" * len(SHAPES)]
+    for name in sorted(ROWS, key=lambda name: ("." in name, name.partition(":"))):
+        values = (str(cells.get((name, shape), "")) for shape in SHAPES)
+        lines.append(f"| `{name}` | {' | '.join(values)} |")
+    PAGE.write_text(replaced(PAGE.read_text(), section, "\n".join([*lines, ""])))
+
+
+def recorded():
+    """Return the recorded counts by row and shape."""
+    text = PAGE.read_text().partition("<!-- measured: counts -->")[2].partition("<!-- end")[0]
+    rows = [
+        [cell.strip(" `") for cell in line.split("|")[1:-1]]
+        for line in text.strip().splitlines()[2:]
+    ]
+    return {
+        (name, shape): Cost(*map(int, cell.split("/")))
+        for name, *cells in rows
+        for shape, cell in zip(SHAPES, cells, strict=True)
+        if cell
+    }
+
+
+def growths(cells):
+    """Yield the row, the cause and the measure of each cost that exceeds its plain one."""
+    for (name, shape), cost in cells.items():
+        is_option = shape == PLAIN
+        plain = cells[name.partition(":")[0] if is_option else name, PLAIN]
+        for measure, own, usual in zip(Cost._fields, cost, plain, strict=True):
+            if own > usual:
+                yield name, OPTION if is_option else shape, measure

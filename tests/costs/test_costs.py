@@ -1,0 +1,59 @@
+"""Every operation has the recorded cost, which grows only for a recorded reason."""
+
+import sys
+
+import pytest
+from celery.app.control import Control
+
+from chronosdb.client import AuthAdmin, Client, Webhooks
+from chronosdb.client.administration.cluster import ClusterAdmin
+from chronosdb.client.administration.dead_letters import DeadLetters
+from chronosdb.client.administration.schedules import Schedules
+from chronosdb.contrib import outbox
+from chronosdb.node.frontends.http.routes import ENDPOINTS
+from tests.costs import measuring, table
+from tests.costs.reasons import EXEMPT, REASONS
+from tests.costs.rows import ROWS
+from tests.costs.sites import SHAPES
+
+
+def operation(row):
+    return row.partition(":")[0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the meter reads /proc")
+@pytest.mark.parametrize("shape", SHAPES)
+def test_each_call_has_its_recorded_cost(shape):
+    """After an intended change, run `python -m tests.costs`."""
+    recorded = {name: cost for (name, at), cost in table.recorded().items() if at == shape}
+    with measuring.counting(shape) as cost:
+        found = {name: cost(name, recorded.get(name)) for name in measuring.names_of(shape)}
+    assert found == recorded
+
+
+def test_a_cost_grows_only_for_a_reason():
+    growths = {(cause, name) for name, cause, _ in table.growths(table.recorded())}
+    assert {
+        (cause, name)
+        for cause, name in growths
+        if not {name, operation(name)} & REASONS[cause].keys()
+    } == set()
+
+
+def test_every_public_operation_has_a_row_or_an_exemption():
+    parts = {
+        "auth": AuthAdmin,
+        "cluster": ClusterAdmin,
+        "dlq": DeadLetters,
+        "schedules": Schedules,
+        "webhooks": Webhooks,
+    }
+    public = {name for name in vars(Client) if name not in parts}
+    for part, kind in (parts | {"celery": Control}).items():
+        public |= {f"{part}.{name}" for name in vars(kind) if name.islower()}
+    public |= {f"http.{endpoint.handler.__name__}" for endpoint in ENDPOINTS}
+    public |= {f"outbox.{name}" for name in outbox.__all__}
+    public |= {"django.enqueue", "django.get_result", "celery.send_task", "celery.through_outbox"}
+    public = {name for name in public if not name.rpartition(".")[2].startswith("_")}
+    assert public - set(map(operation, ROWS)) == EXEMPT.keys()
