@@ -10,15 +10,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TypeAlias
 
 from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.network.connection import Connection
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_ACK_RUNS
 
-if TYPE_CHECKING:
-    from chronosdb.client.consuming.attachment import Source
+#: A partition and the group's generation, as in `attachment.Source`.
+Source: TypeAlias = tuple[int, int]
 
 
 class Permits:
@@ -53,4 +53,5 @@ class Permits:
         if self._queued.get((source, were_used)) is positions:
             del self._queued[source, were_used]
         runs = encode_runs(runs_of(positions))
-        return m.EndPermits(self._subscription, source.partition, runs, source.since_ms, were_used)
+        partition, since_ms = source
+        return m.EndPermits(self._subscription, partition, runs, since_ms, were_used)
