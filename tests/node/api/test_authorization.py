@@ -48,6 +48,8 @@ REQUESTS = [
     ),
     (m.Transact(0, b"id", EFFECTS), f"publish session, {EFFECT_NEEDS}"),
     (m.Get(0, "idle", 0, b"a"), "read topic idle"),
+    (m.GetMany(0, "idle", 0, [b"a"]), "read topic idle"),
+    (m.CancelMany(0, "idle", 0, [(b"a", None)]), "change topic idle"),
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),
@@ -196,7 +198,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
     schemas = {operation.schema for operation in OPERATIONS.values()}
     assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
     without_response = {m.Credit, m.Idle, m.Buffered, m.HeldLeases, m.Starting}
-    without_response |= {m.ReplayCredit, m.ReplayEnd}
+    without_response |= {m.EndPermits, m.ReplayCredit, m.ReplayEnd}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby, starmap
@@ -28,7 +28,7 @@ from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.split_messages import EraseLoans, StopLoans
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument, Overloaded
+from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.routing import Outcome, is_named_by
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
@@ -101,6 +101,47 @@ class Withdrawer:
             plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
             outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
+
+    async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
+        """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""
+        names = request.events
+        outcomes: list[Outcome] = await await_callback_in_time(partial(_cancel_all, leader, names))
+        if not request.queued:
+            return m.CancelledMany(NO_REQUEST, list(outcomes))
+        offsets = await leader.offsets_of([message_id for message_id, _ in names])
+        newest = {i: offset for i, offset in enumerate(offsets) if offset is not None}
+        fired = {i: offset for i, offset in newest.items() if outcomes[i] == "already_fired"}
+        firings = await leader.firings(fired.values())
+        own = [(i, firings[offset].position) for i, offset in fired.items() if offset in firings]
+        histories = await id_history.unfinished_before_each(leader, list(newest.values()))
+        earlier = [
+            (i, event.position)
+            for i, events in zip(newest, histories, strict=True)
+            for event in events
+            if is_named_by(event.key, names[i][1])
+        ]
+        by_position = await self._withdraw_each(leader, {at for _, at in (*own, *earlier)})
+        for i, position in own:
+            outcomes[i] = by_position[position]
+        for i, position in earlier:
+            outcomes[i] = _combined(outcomes[i], by_position[position])
+        return m.CancelledMany(NO_REQUEST, list(outcomes))
+
+    async def _withdraw_each(self, leader: Partition, positions: set[int]) -> dict[int, Outcome]:
+        """Withdraw fired events, and return the outcome for each position."""
+        outcomes: dict[int, Outcome] = {}
+        for own in _nearby(leader, positions):
+            plan = await self._withdraw(leader, own, {}, retries=False)
+            given_up = RunSet(
+                run for runs in (*plan.by_group.values(), plan.earlier) for run in runs
+            )
+            for position in (one for run in own for one in range(*run)):
+                if position in leader.outcomes.withdrawn:
+                    outcomes[position] = "cancelled"
+                else:
+                    is_partly = position in given_up
+                    outcomes[position] = "partly_cancelled" if is_partly else "already_fired"
+        return outcomes
 
     async def supersede(
         self, leader: Partition, positions: Iterable[int], *, retries: bool
@@ -268,6 +309,27 @@ def _own(name: str, positions: RunSet, successors: Mapping[str, int]) -> RunSet:
 def _has_unsettled(leader: Partition, name: str, positions: RunSet) -> bool:
     cursor = leader.groups[name].cursor
     return any(starmap(cursor.unsettled, positions))
+
+
+def _cancel_all(
+    leader: Partition,
+    names: Sequence[tuple[bytes, bytes | None]],
+    done: Callable[[list[Outcome] | ChronosError], None],
+) -> None:
+    """Cancel the pending events of some ids and keys. Call `done` once, when all have a result."""
+    outcomes: dict[int, Outcome] = {}
+    errors: list[ChronosError] = []
+
+    def note(i: int, result: Outcome | ChronosError) -> None:
+        if isinstance(result, ChronosError):
+            errors.append(result)
+        else:
+            outcomes[i] = result
+        if len(outcomes) + len(errors) == len(names):
+            done(errors[0] if errors else [outcomes[at] for at in range(len(names))])
+
+    for i, (message_id, key) in enumerate(names):
+        leader.change(message_id, None, partial(note, i), key)
 
 
 def _page_size(leader: Partition) -> int:

@@ -8,7 +8,7 @@ events themselves (`reading/`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -654,9 +654,9 @@ class Partition:
         """Return the offset of the event that holds each id, inside the dedup window."""
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
 
-    async def earlier_offset(self, offset: int) -> int | None:
-        """Return the offset of the last event that had fired under this event's id; see `links`."""
-        return await self.read(links.earlier, self._state, offset)
+    async def earlier_offsets(self, offsets: Sequence[int]) -> list[int | None]:
+        """Return the offset of the last event that had fired under each event's id; see `links`."""
+        return await self.read(links.earlier_of_each, self._state, offsets)
 
     def is_id_reserved(self, offset: int) -> bool:
         """Tell whether an event is pending, or was published inside the dedup window."""
@@ -674,6 +674,10 @@ class Partition:
     async def firing(self, offset: int) -> Firing | None:
         """Find where an event fired. Return None if that record is deleted."""
         return await self.events.firing(offset, self.end_position)
+
+    async def firings(self, offsets: Iterable[int]) -> dict[int, Firing]:
+        """Do as `firing` for many events, by offset. Those that it does not find are left out."""
+        return await self.events.firings(offsets, self.end_position)
 
     def stored_result(self, result_id: bytes) -> int | None:
         """Return the stored result of a request, or None if there is none.
@@ -699,6 +703,17 @@ class Partition:
         return Found(
             event_state(self._state.timers, offset), offset, self._state.timers.due_of(offset)
         )
+
+    def find_many(self, ids: Sequence[bytes]) -> dict[int, Found]:
+        """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
+        state = self._state
+        known = enumerate(state.dedup.find(ids) or ())
+        offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
+        moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
+        return {
+            i: Found(event_state(state.timers, at), at, moved_ms.get(at))
+            for i, at in offsets.items()
+        }
 
     def change(
         self,
