@@ -133,7 +133,8 @@ def test_delayed_tasks_move_out_with_their_due_times_unless_revoked(leaving, nam
     run(MOVE_OUT, environment, tmp_path)
     assert etas_in(redis) == MOVED_OUT
     for topic, revoked in ((f"{name}.celery", 1), (f"{name}.celery__p9", 0)):
-        assert (db.count_pending(topic), db.group(topic, "celery").lag) == (0, revoked)
+        assert not db.count_pending(topic)
+        assert db.group(topic, "celery").lag == revoked
 
 
 @needs_redis

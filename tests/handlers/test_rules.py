@@ -201,6 +201,16 @@ def test_a_split_may_hold_events_only_for_a_few_seconds(end_s, rules):
 
 
 @pytest.mark.parametrize(
+    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-5, 7, True)]
+)
+def test_a_split_waits_for_a_worker_that_has_just_died(killed_s, start_s, is_broken):
+    program, history = case([(A, start_s, 1)], workers=2, **split(1, 1.1))
+    history.lives[0].was_killed = True
+    history.lives[0].left_s = killed_s
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
     ("kept", "thaw_s", "rules"),
     [(1, 50, set()), (20, 50, {"no_idle_capacity"}), (1, 700, {"no_idle_capacity"})],
 )

@@ -46,11 +46,14 @@ async def upgrade(directory, released):
     pki = Pki(directory / "pki")
     secured = {**pki.settings, "admin_token_file": pki.token_file, "cluster_secret_file": secret}
     async with machine_cluster(directory, workers=2, **secured) as cluster:
-        cluster.pki, cluster.wrapper = pki, released
+        cluster.pki = pki
+        cluster.wrapper = released
         await cluster.found("a", "b", "c")
         await cluster.settled(*_NODES)
         await fill(cluster)
-        acked, outcomes, stop = [], {}, trio.Event()
+        acked = []
+        outcomes = {}
+        stop = trio.Event()
         async with cluster.connect(60) as db:
             await db.create_topic("steady", 6)
             jobs = long_jobs(directory, cluster, (released, CURRENT), outcomes)

@@ -22,6 +22,8 @@ _MOVE_S = 1.0
 _OVERTAKEN_S = 2.0
 #: I33's "pause of a few seconds".
 _SPLIT_S = 5.0
+#: The node's default `lease_grace`.
+_LEASE_GRACE_S = 5.0
 #: A worker announces at most this many times the starts of so many seconds ahead.
 _ANNOUNCED = 4
 _ANNOUNCED_S = 0.25
@@ -59,7 +61,11 @@ def _excused(view):
         # A node learns of the death of an HTTP worker, or of one that is frozen, by its silence.
         is_http = life.plan.kind in OVER_HTTP
         if life.was_killed:
-            found.append((life.left_s, life.left_s + 1.5 + is_http * (timeout_s + 1)))
+            missed_s = life.left_s + 1.5 + is_http * (timeout_s + 1)
+            found.append((life.left_s, missed_s))
+            # A split changes the leader, which waits for the reports of those it has not missed.
+            met = [one for one in view.around.splits if overlap([one], life.left_s, missed_s)]
+            found += [(begin_s, end_s + _LEASE_GRACE_S + _MOVE_S) for begin_s, end_s in met]
         for begin_s, end_s in life.stalls:
             # Before 0.6.0, a frozen worker keeps its buffer.
             keeps_s = inf if life.plan.release == "0.5.0" else 2 * timeout_s

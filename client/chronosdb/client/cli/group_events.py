@@ -26,17 +26,17 @@ def events(app: App, topic: str, name: str, state: ActiveState | None, limit: in
     """List the events that a group is running or will retry.
 
     Running jobs come first, the longest first. Events that only wait in a worker's buffer are not
-    running. With --json and no --state, the order is that of delivery.
+    running. With --json, the order is that of delivery.
     """
 
     async def listed(db: Client) -> AsyncIterator[GroupEvent]:
-        is_sorted = state == "running" or not (state or app.json)
+        is_sorted = state != "retrying" and not app.json
         if is_sorted:
             running = [one async for one in db.group_events(topic, name, state="running")]
             # A job whose start is unknown has run since before a split.
             for one in sorted(running, key=lambda one: one.outcome.started_ts or 0):
                 yield one
-        if state != "running":
+        if not (is_sorted and state == "running"):
             async for one in db.group_events(topic, name, state="retrying" if is_sorted else state):
                 yield one
 

@@ -71,7 +71,7 @@ class Chunk:
         """Parse a Deliver message; raise ProtocolError if its per-event arrays differ in length."""
         self.batch = ReadBatch(message.batch)
         self.nbytes = len(message.batch)
-        count = self.batch.count
+        self.end = count = self.batch.count
         #: The subscription that holds the leases.
         self.attachment = attachment
         #: The credits that the events use. They stay with the node that delivered them.
@@ -100,17 +100,15 @@ class Chunk:
         self.marks = bytearray(count)
         #: The events at indices [handed, end) are buffered. Later ones were returned to the node.
         self.handed = 0
-        self.end = count
         self.lease_s = message.lease_ms / 1000
         #: One byte per event, or empty if no event needs a claim.
-        self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
+        self.suspicion = b""
         #: For how long an ISOLATED event must run alone, or 0 if until it ends.
-        self.alone_s = message.alone_ms / 1000 if isinstance(message, m.DeliverSuspects) else 0
+        self.alone_s = 0.0
         #: For how long a message from the partition keeps permits valid, if this chunk has any.
-        self.permit_s = message.permit_ms / 1000 if isinstance(message, m.DeliverSuspects) else 0
-        if self.permit_s:
-            sent_s = attachment.connection.received_s - attachment.age_s
-            attachment.permits.renew(self.source, sent_s + self.permit_s)
+        self.permit_s = 0.0
+        if isinstance(message, m.DeliverSuspects):
+            self._read_suspects(message)
         if attachment.age_s > self.lease_s / 2:
             self._require_claims()  # The process was frozen, or the node's clock has stepped back.
         #: See `Suspends`.
@@ -119,8 +117,7 @@ class Chunk:
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
         self.reserved: set[int] = set()
-        #: The events that may go to another member while they are reserved. Other threads may add
-        #: to it.
+        #: The reserved events that may go to another member. Other threads may add to it.
         self.movable: set[int] = set()
         #: The events whose leases are renewed up to `max_runtime`, such as those inside a `with`
         #: block. Other threads may add to it.
@@ -132,6 +129,14 @@ class Chunk:
         self.stopping: frozenset[int] = _NONE
         #: When events started, by the index of the first of each batch. Other threads may add to it.
         self.started_s: dict[int, float] = {}
+
+    def _read_suspects(self, message: m.DeliverSuspects) -> None:
+        self.suspicion = message.suspicion
+        self.alone_s = message.alone_ms / 1000
+        self.permit_s = message.permit_ms / 1000
+        if self.permit_s:
+            sent_s = self.attachment.connection.received_s - self.attachment.age_s
+            self.attachment.permits.renew(self.source, sent_s + self.permit_s)
 
     def narrowed(self, start: int, stop: int) -> Chunk:
         """Drop all events but those at indices [start, stop), and return this chunk.

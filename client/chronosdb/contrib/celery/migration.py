@@ -24,7 +24,8 @@ class DelayedTask(NamedTuple):
 
     def remove(self) -> None:
         """Cancel the task, unless another has replaced it meanwhile."""
-        name, key = self.event.message_id, self.event.key
+        name = self.event.message_id
+        key = self.event.key
         present = self.db.get(self.topic, name, key=key)
         if present is not None and present.offset == self.event.offset:
             self.db.cancel(self.topic, name, key=key, queued=True)
