@@ -387,7 +387,8 @@ def test_revoking_replaces_only_the_tasks_that_have_not_run(site, db, name, then
 @pytest.mark.parametrize("way", ["chain", "link"])
 def test_a_next_step_that_is_too_large_calls_the_errback(shop, way):
     tasks = shop.app.tasks
-    first, step = tasks["bulky"].s(), tasks["record"].s()
+    first = tasks["bulky"].s()
+    step = tasks["record"].s()
     canvas = chain(first, step) if way == "chain" else first.set(link=step)
     result = canvas.on_error(tasks["record"].si(f"errback of {way}")).delay()
     until(lambda: shop.times(f"errback of {way}"))

@@ -210,6 +210,14 @@ def test_a_split_waits_for_a_worker_that_has_just_died(killed_s, start_s, is_bro
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("outage_s", "is_broken"), [(0.3, False), (0.6, True)])
+def test_only_a_recent_ack_is_lost_with_its_node_and_its_worker(outage_s, is_broken):
+    program, history = case([(A, 0), (A, 9, 1)], workers=2, outages=[[0, outage_s, 8]])
+    history.lives[0].was_killed = True
+    history.lives[0].left_s = 5
+    assert ("no_needless_repeat" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(
     ("kept", "thaw_s", "rules"),
     [(1, 50, set()), (20, 50, {"no_idle_capacity"}), (1, 700, {"no_idle_capacity"})],

@@ -17,6 +17,8 @@ _HANDOVER_S = 8.0
 _MOVES = ("transfer", "drain", "rebalance", "add_machine", "change_workers", "finalize")
 #: A simulated host has no kernel that answers for a frozen process, so the idle timeout applies.
 _IDLE_S = 59.0
+#: A worker's ack that nobody awaits may wait for so long to share a commit. A crash then loses it.
+_LINGER_S = 0.25
 _REAL_TRANSIT_S = 1.0
 _REAL_SLACK_S = 3.0
 
@@ -154,6 +156,8 @@ class GroupView:
         """Return by when the node knows how a call has ended, if its worker runs."""
         waits = [*self.around.unsettled, *self.around.splits]
         time_s = call.end_s + self.around.transit_s
+        linger_s = _LINGER_S * (call.life.plan.kind not in {*OVER_HTTP, "webhook"})
+        waits += [(begin_s - linger_s, begin_s) for begin_s, _ in self.around.outages]
         for begin_s, end_s in union(waits):
             if begin_s <= time_s and call.end_s <= end_s:
                 time_s = end_s
