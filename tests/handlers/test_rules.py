@@ -177,6 +177,13 @@ def test_a_thawed_producer_may_wait_briefly(took_s, is_broken):
     assert ("publishes_are_served" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("reset_s", "is_broken"), [(0, True), (2, False)])
+def test_only_a_later_reset_undoes_a_stop(reset_s, is_broken):
+    reset = {"spans": [Span("reset", (0,), reset_s, reset_s + 0.1)]}
+    program, history = stopped([(_LONG, 5)], fields=reset, told_s=inf, end_s=14)
+    assert ("stopped_handlers_are_told" in broken(program, history)) == is_broken
+
+
 def test_every_rule_has_a_bad_history():
     rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}

@@ -12,7 +12,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.common.arguments import check_name
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, Conflict, ProtocolError
+from chronosdb.wire.errors import AuthError, Conflict, InvalidArgument, ProtocolError
 from chronosdb.wire.event import Key, MessageId, check_key, check_message_id
 from chronosdb.wire.messages.events import MAX_BATCH_IDS
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
@@ -27,9 +27,15 @@ _Place: TypeAlias = tuple[int, int]
 def check_names(topic: str, events: Iterable[tuple[MessageId, Key | None]]) -> list[Name]:
     """Validate a topic's name, and the ids and keys of some of its events."""
     check_name("topic", topic)
-    return [
-        (check_message_id(name), None if key is None else check_key(key)) for name, key in events
-    ]
+    names = []
+    for pair in events:
+        if isinstance(pair, str | bytes):  # One of two characters would pass for a pair.
+            raise InvalidArgument(
+                "give each event as a pair of an id and a key, such as (id, None)"
+            )
+        name, key = pair
+        names.append((check_message_id(name), None if key is None else check_key(key)))
+    return names
 
 
 class BatchLookup:

@@ -297,7 +297,7 @@ def stopped_handlers_are_told(view):
             end_s = min(call.told_s, call.end_s, call.start_s + plan.timeout_s)
             has_no_lease = (
                 view.may_have_lost_lease(call)
-                or overlap(view.rewinds, call.start_s - 1, end_s)
+                or overlap(view.rewinds, min(stop.called_s, call.start_s - 1), end_s)
                 or around.ledger.possible_changes(call.job, end_s, "erase")
             )
             holes = union([*around.unsettled, *around.splits, *call.life.stalls])

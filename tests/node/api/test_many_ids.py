@@ -2,7 +2,8 @@
 
 import pytest
 
-from chronosdb.client import Event
+from chronosdb.client import Event, InvalidArgument
+from chronosdb.client.batch_lookup import check_names
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.wire import messages as m
 
@@ -69,3 +70,9 @@ async def test_events_that_exceed_one_response_all_arrive(db):
     found = await db.get_many("t", [(str(n), None) for n in range(12)])
     assert [one.payload for one in found[::2]] == [one.payload for one in events]
     assert found[1::2] == [None] * 6
+
+
+@pytest.mark.parametrize("events", [["e1"], [b"e1"], "e1"])
+def test_a_bare_id_is_not_taken_for_an_id_and_a_key(events):
+    with pytest.raises(InvalidArgument, match="pair of an id and a key"):
+        check_names("t", events)

@@ -17,6 +17,8 @@ from chronosdb.node.health.report import abbreviated
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 
+_OPTIONAL: Final = "; to do without it, restart with fewer workers"
+_SURPLUS: Final = ", so that its replicas can move to the remaining workers"
 #: The most workers whose failures are spelled out, so that a message fits a pipe's buffer.
 _LISTED: Final = 5
 _DECODER: Final = msgspec.json.Decoder(list[Problem])
@@ -40,8 +42,9 @@ class Findings:
         self._waiting[number] = obstacle
         self._on_change(self._problems())
 
-    def failed(self, number: int, reason: str) -> bool:
+    def failed(self, number: int, reason: str, *, is_surplus: bool) -> bool:
         """Note why a worker cannot start, and return whether that is news."""
+        reason += ". The supervisor keeps trying" + (_SURPLUS if is_surplus else _OPTIONAL)
         is_news = self._failed.get(number) != reason
         self._waiting.pop(number, None)
         self._failed[number] = reason
@@ -57,8 +60,7 @@ class Findings:
     def _problems(self) -> list[Problem]:
         problems = [
             ProblemKind.NODE_DOWN.problem(
-                f"worker {number}{self._of_machine} cannot start: {reason}. The supervisor keeps"
-                " trying; to do without it, restart with fewer workers"
+                f"worker {number}{self._of_machine} cannot start: {reason}"
             )
             for number, reason in sorted(self._failed.items())[:_LISTED]
         ]

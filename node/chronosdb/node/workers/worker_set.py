@@ -210,7 +210,8 @@ class WorkerSet:
             except (WorkerFailed, ConfigError, OSError) as error:
                 if slot.is_needed or isinstance(error, WorkerRemoved):
                     raise
-                if self._findings.failed(slot.number, str(error)):
+                is_surplus = slot.number > self._config.workers
+                if self._findings.failed(slot.number, str(error), is_surplus=is_surplus):
                     logger.warning("worker %d cannot start yet: %s", slot.number, error)
                 slot.has_failed = True
                 slot.settled.set()
