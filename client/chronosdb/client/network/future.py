@@ -43,8 +43,9 @@ class ResponseFuture:
     def then(self, callback: Callable[[Answer], None]) -> None:
         """Call `callback` with the response when it arrives, or now if it already has."""
         assert self._then is None, "the future already has a callback"
-        self._then = callback
-        if self._response is not None:
+        if self._response is None:
+            self._then = callback
+        else:
             callback(self._response)
 
     @property
