@@ -416,8 +416,9 @@ class FetchProcess(InProcess):
                 if turn % 4 == 0:
                     await kafka.refresh()
                 for partition in range(len(kafka.leaders)):
-                    for record in await kafka.fetch(partition, offsets.get(partition, 0)):
-                        offsets[partition] = record.offset + 1
+                    offset = offsets.get(partition, 0)
+                    records, offsets[partition] = await kafka.fetch(partition, offset)
+                    for record in records:
                         if name_in(record.value):
                             call, _ = self._begin(record.value)
                             call.end_s = call.start_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from datetime import timedelta
 from zlib import crc32
 
@@ -60,12 +61,19 @@ class KafkaClient:
             raise
 
     async def fetch(self, partition, offset):
+        """Return the next records, and the offset at which to go on."""
         wanted = {"partition": partition, "fetch_offset": offset, "partition_max_bytes": 2**20}
         fields = {"topics": [{"topic": self._topic, "partitions": [wanted]}]}
         leader = self.leaders[partition]
         answer = await self._request(leader, "fetch", 12, max_wait=timedelta(), **fields)
         result = answer.responses[0].partitions[0]
-        return [] if result.error_code else records_in(result.records)
+        if result.error_code or not result.records:
+            return [], offset
+        if records := records_in(result.records):
+            return records, records[-1].offset + 1
+        # A batch without records moves a consumer past hidden events.
+        base, last_delta = struct.unpack_from(">q15xi", result.records)
+        return [], base + last_delta + 1
 
     async def _request(self, address, api, version, **fields):
         if address is None:

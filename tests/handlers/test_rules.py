@@ -184,6 +184,12 @@ def test_only_a_later_reset_undoes_a_stop(reset_s, is_broken):
     assert ("stopped_handlers_are_told" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("cancel_s", "is_broken"), [(1.01, False), (1.2, True)])
+def test_a_cancel_may_miss_a_buffered_event_only_as_a_split_ends(cancel_s, is_broken):
+    cancel = Change("cancel", A, cancel_s, cancel_s, "already_fired")
+    assert ("cancels_hold" in broken(*case([(A, 2)], changes=[cancel], **split(0, 1)))) == is_broken
+
+
 def test_every_rule_has_a_bad_history():
     rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}

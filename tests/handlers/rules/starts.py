@@ -103,6 +103,8 @@ def cancels_hold(view):
         return  # A Kafka consumer counts as having started whatever has fired.
     ledger = view.around.ledger
     doubts = [*view.around.unsettled, *widened(view.stalls, 5), *widened(_kills(view), 5)]
+    # After a split, as after any change of leader, a lease counts as started until it is reported.
+    doubts += [(end_s, end_s + view.around.transit_s) for _, end_s in view.around.splits]
     for job, calls in view.by_job.items():
         first_s = calls[0].start_s
         for change in ledger.certain_changes(job, inf, "cancel", "erase"):
