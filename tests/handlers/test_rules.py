@@ -190,6 +190,13 @@ def test_a_cancel_may_miss_a_buffered_event_only_as_a_split_ends(cancel_s, is_br
     assert ("cancels_hold" in broken(*case([(A, 2)], changes=[cancel], **split(0, 1)))) == is_broken
 
 
+@pytest.mark.parametrize(("reset_s", "is_broken"), [(0.4, False), (5, True)])
+def test_only_a_reset_between_two_starts_lets_a_rate_begin_again(reset_s, is_broken):
+    reset = [Span("reset", (0,), reset_s, reset_s + 0.1)]
+    history = case([(A, 0), (B, 0.8)], "fair", limits={"key_rate": 1}, spans=reset)
+    assert ("key_rate" in broken(*history)) == is_broken
+
+
 def test_every_rule_has_a_bad_history():
     rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}

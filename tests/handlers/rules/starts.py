@@ -264,7 +264,7 @@ def key_rate(view):
     if not view.limited("key_rate"):
         return
     transit_s = view.around.transit_s
-    crashes = widened(view.around.outages, 15) + view.around.restores
+    crashes = widened(view.around.outages, 15) + view.rewinds
     for key, own in view.by_key.items():
         calls = [one for one in own if _is_charged_at_start(one)]
         calls = [one for one in calls if _limit_for(view, "key_rate", one) < inf]
@@ -276,7 +276,7 @@ def key_rate(view):
             in_force = late.start_s if last == first + 1 else early.start_s
             rate = view.loosest("key_rate", in_force - transit_s, late.start_s)
             is_fast = last - first > rate * (span[1] - span[0] + _BURST_S + transit_s)
-            # A rate starts afresh after a crash.
+            # A rate starts afresh after a crash, a restore or a reset.
             if is_fast and not overlap(crashes, *span) and view.loosest("key_rate", *span) < inf:
                 text = f"{key} had {last - first + 1} starts from {span[0]:.3f} to {span[1]:.3f}"
                 yield f"{text}, at {rate}/s", *view.around.about(late.job)

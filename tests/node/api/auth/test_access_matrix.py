@@ -42,6 +42,7 @@ CALLS = {
     "list_last_letters": ("read topic", (ListLastLetters("t", 0, None, 1),)),
     "history": ("describe cluster", ()),
     "announce_starts": ("consume session", (1, 0, 0)),
+    "end_permits": ("consume session", (1, 0, memoryview(b""), 0)),
     "report_idle": ("consume session", (1,)),
     "grant_replay_credit": ("read session", (1, 1)),
     "end_replay": ("read session", (1,)),

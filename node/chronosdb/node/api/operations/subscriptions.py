@@ -243,7 +243,13 @@ class SubscriptionOperations(BaseSession):
 
     @operation(Action.CONSUME, on_session, m.EndPermits)
     def end_permits(
-        self, subscription: int, partition: int, runs: memoryview, since_ms: int, *, were_used: bool
+        self,
+        subscription: int,
+        partition: int,
+        runs: memoryview,
+        since_ms: int,
+        *,
+        were_used: bool = True,
     ) -> None:
         """Record what has become of some permits. Do nothing if their leases have ended."""
         if (member := self._subscriptions.get(subscription)) is not None:

@@ -124,13 +124,13 @@ class RetryRow(NamedTuple):
     failures: int
 
 
-class Settle(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class Settle(msgspec.Struct, frozen=True, array_like=True):
     """The body of a SETTLE record: events that a consumer group is done with, and why."""
 
     group: str
     reason: int
     runs: bytes
-    #: Who has made a `STOP_REQUEST`.
+    #: The user who has made a `STOP_REQUEST`. No other record has this field.
     user: str = ""
 
     @property
@@ -330,7 +330,7 @@ def move(due: Due, ts_ms: int, epoch: int) -> Draft:
 
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
     """Build a SETTLE record, which lists events that a consumer group is done with."""
-    return _draft(Kind.SETTLE, Settle(group, reason, pack_runs(runs)), ts_ms, epoch)
+    return _draft(Kind.SETTLE, (group, reason, pack_runs(runs)), ts_ms, epoch)
 
 
 def stop_request(group: str, runs: Iterable[Run], user: str, ts_ms: int, epoch: int) -> Draft:
