@@ -197,6 +197,12 @@ def test_only_a_reset_between_two_starts_lets_a_rate_begin_again(reset_s, is_bro
     assert ("key_rate" in broken(*history)) == is_broken
 
 
+@pytest.mark.parametrize(("next_s", "is_broken"), [(3.099, False), (3, True)])
+def test_a_stopped_webhook_holds_its_key_until_its_call_is_closed(next_s, is_broken):
+    history = stopped([(_LONG, 0), (_NEXT, next_s)], "keyed", "webhook")
+    assert ("key_order" in broken(*history)) == is_broken
+
+
 def test_every_rule_has_a_bad_history():
     rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}

@@ -134,6 +134,8 @@ def _read(message: Any) -> int | None:
             # Nothing is acked, and the machine is never suspended.
             suspends = Suspends(None, lambda: 0.0)
             attachment = SimpleNamespace(account=None, starts=None, age_s=0, suspends=suspends)
+            attachment.connection = SimpleNamespace(received_s=0.0)
+            attachment.permits = SimpleNamespace(renew=lambda _source, _until_s: None)
             chunk = Chunk(message, attachment)
             return min(
                 5, len([chunk.positions[i] + chunk.attempts[i] for i in range(chunk.batch.count)])

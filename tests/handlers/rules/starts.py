@@ -201,6 +201,8 @@ def _held_until_s(view, call):
     plan = call.life.plan
     if plan.kind == "celery" and not plan.options.get("acks_late"):
         return call.start_s
+    if plan.kind == "webhook" and view.around.ledger.stops(call.job):
+        return call.end_s - view.around.transit_s  # The endpoint notices the close a moment later.
     if plan.options.get("strict_concurrency") and "key_concurrency" in view.group.limits:
         return call.end_s
     # A worker that was told to stop releases its events after its grace period, and then exits.
