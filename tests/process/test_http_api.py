@@ -23,6 +23,8 @@ from tests.support.pki import Pki
 
 ROOT = Path(__file__).parents[2]
 GROUP = "/topics/orders/groups/billing"
+#: The default of a cluster's machine. A standalone node relays each request.
+DIRECT = ("--workers-http", "direct")
 pytestmark = pytest.mark.slow
 with_workers = pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 
@@ -117,7 +119,7 @@ async def test_tokens_certificates_hosts_and_limits_apply_over_tls(tmp_path, wor
 
 @pytest.mark.soak
 async def test_one_worker_serves_the_timeline_while_connections_rotate(tmp_path):
-    async with serving(tmp_path, 2) as node, client(node.http) as http:
+    async with serving(tmp_path, 2, *DIRECT) as node, client(node.http) as http:
         http.headers["connection"] = "close"
         servers = {(await http.get("/cluster")).json()["answered_by"] for _ in range(2)}
         assert len(servers) == 2
@@ -134,7 +136,7 @@ async def test_one_worker_serves_the_timeline_while_connections_rotate(tmp_path)
 @pytest.mark.soak
 async def test_the_port_of_workers_serves_while_its_supervisor_is_busy(tmp_path):
     """A supervisor that relayed each request would limit the machine to one core."""
-    async with serving(tmp_path, 2) as node, client(node.http) as http:
+    async with serving(tmp_path, 2, *DIRECT) as node, client(node.http) as http:
         await http.put("/topics/t")
         node.send(signal.SIGSTOP)
         try:
