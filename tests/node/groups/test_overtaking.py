@@ -35,6 +35,17 @@ async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
         assert fleet.longest_overtaken_s(600) < 1.2
 
 
+async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_long_job(node, db):
+    async with fleet_of(node) as fleet:
+        await db.publish_many("t", jobs([0.2] * 300, "slow"))
+        await fleet.add()
+        await trio.sleep(1)
+        await fleet.add()
+        await db.publish_many("t", jobs([0] * 400 + [LONG_S] + [0.2] * 100))
+        await trio.sleep(80)
+        assert fleet.starts["401"] - fleet.starts["400"] < 1.5
+
+
 async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:

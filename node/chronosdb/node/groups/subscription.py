@@ -167,9 +167,14 @@ class Subscription(Member):
     def announce(self, started: int, announced: int, *, confirms: bool) -> None:
         """Record which events the client may start."""
         if self._unstarted is not None:
-            if announced > self._unstarted.announced:
-                self.go_on()
+            before = self._unstarted.announced
             self._unstarted.announce(started, announced)
+            if announced > before:
+                self.go_on()
+            elif announced < min(before, self.sent):
+                for group in self._groups().values():
+                    if group.overtaking is not None:
+                        group.overtaking.watch_again(self)
         if confirms:
             self._is_taking_back = False
             self.wake()

@@ -97,6 +97,11 @@ class OvertakingWatch:
             buffer.latest = delivery
             buffer.later += count
 
+    def watch_again(self, member: Member) -> None:
+        """Note that a member has retracted an announcement, whose events were taken as started."""
+        if member.id not in self._buffers and self._queue.in_flight(member.id):
+            self.add(member, 0)
+
     def remove(self, member: Member) -> None:
         """Forget a member that has left the group."""
         self._buffers.pop(member.id, None)
