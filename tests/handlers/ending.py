@@ -118,9 +118,7 @@ async def _check_copies(world):
         if not (kept := [job.name for job in jobs if _holders(machine, job) > allowed[job]]):
             return
         await trio.sleep(20)
-    by_kafka = all(history.publishes[job].via == "kafka" for job in jobs if job.name in kept)
-    tags = ["Kafka between splits"] * (by_kafka and len(history.periods_of("split")) > 1)
-    world.report("copies_go_away", f"too many partitions still hold {kept}", *tags)
+    world.report("copies_go_away", f"too many partitions still hold {kept}")
 
 
 def _holders(machine, job):

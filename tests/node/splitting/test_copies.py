@@ -77,6 +77,30 @@ async def test_the_copies_go_and_everything_else_stays(site, monkeypatch):
         assert (await db.restore_cancelled("t")).restored == 1
 
 
+async def test_relayed_effects_are_not_kept_in_each_partition(clock):
+    effect = Random(1).randbytes(100)
+    async with broker(clock) as node:
+        async with node.library() as db:
+            await db.create_topic("t")
+            await db.create_topic("next")
+            await db.publish("t", b"job")
+            async with db.consume("t", group="g") as jobs:
+                job = await jobs.receive(1)
+                async with job.transaction() as transaction:
+                    transaction.publish("next", effect)
+            await db.split_topic("t", 4)
+            assert min(counts(node, [effect])) >= 4
+            await trio.sleep(CLEANED_S)
+            assert max(counts(node, [effect])) <= 1  # The log of "next" may hold it.
+        await node.crash()
+        node.views.store.delete_range(b"")
+        await node.start()
+        async with node.library() as db:
+            await db.publish("t", b"job")
+            await trio.sleep(1)
+            assert [one.payload async for one in db.replay("next")] == [effect]
+
+
 async def test_the_space_returns_after_each_split_and_the_events_stay(clock):
     published = events("job", 20_000)
     async with broker(clock) as node:

@@ -24,6 +24,7 @@ from chronosdb.node.partition.stored.erased import (
     rows_of_keys,
     squeezed,
     without_keys,
+    without_publishes,
 )
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.relay_records import Serial
@@ -194,9 +195,13 @@ def tail_changes(
 
 
 def hidden_changes(
-    log: Log, segment: SegmentInfo, offsets: PendingSet, visible: Visible
+    log: Log, segment: SegmentInfo, offsets: PendingSet, visible: Visible, fork_lsn: int
 ) -> Iterator[Change]:
-    """Yield the changes that blank the hidden events at `offsets`, and the texts of their failures."""
+    """Yield the changes that blank the hidden events at `offsets`, and the texts of their failures.
+
+    The outbox's publishes from before `fork_lsn` are blanked too. A log is forked only once all of
+    them have been relayed.
+    """
 
     def without_hidden(batch: EventBatch, held: Int64s) -> bytes:
         if batch.count == 1:  # The usual record, for which arrays would be slow.
@@ -204,7 +209,10 @@ def hidden_changes(
         is_hidden = offsets.mask(held)
         return squeezed(batch, is_hidden) if is_hidden.any() else bytes(batch.blob)
 
-    def blanked(part: Record, _lsn: int) -> bytes | None:
+    def blanked(part: Record, lsn: int) -> bytes | None:
+        if part.kind == Kind.ENQUEUE and lsn < fork_lsn:
+            numbered = relay_records.read_enqueue(part)
+            return msgspec.msgpack.encode([without_publishes(one) for _, one in numbered])
         if part.kind == Kind.FAILURE:
             note = records.read_failure(part)
             return None if visible.total(records.unpack_runs(note.runs)) else _without_text(note)

@@ -130,7 +130,8 @@ class CopyRemover:
         moved = self._state.moved
         async with self._lock:
             tag = moved.partitions
-            hidden = moved.offsets, moved.visible
+            fork_lsn = self._ancestry().fork_lsn(self._identity.partition)
+            hidden = moved.offsets, moved.visible, fork_lsn
             copy = await self._run(lambda: log.copy_segment(base_lsn, tag=tag))
         try:
             await self._run_paced(copy.build(hidden_changes(log, copy.segment, *hidden)))

@@ -116,10 +116,16 @@ def without_keys(entry: E, digests: Container[bytes]) -> E:
     """Return an outbox entry in which the publishes of some keys are blanked."""
     if not entry.verbs:
         return entry
-    batch = EventBatch(entry.batch)
-    rows = rows_of_keys(batch, entry.target.topic, digests)
-    rows = [i for i in rows if entry.verbs[i] not in CHANGES]
-    return replace(entry, batch=batch.blanked(rows)) if rows else entry
+    return without_publishes(
+        entry, rows_of_keys(EventBatch(entry.batch), entry.target.topic, digests)
+    )
+
+
+def without_publishes(entry: E, rows: Iterable[int] | None = None) -> E:
+    """Return an outbox entry in which the publishes among `rows`, or else all, are blanked."""
+    rows = range(len(entry.verbs)) if rows is None else rows
+    publishes = [i for i in rows if entry.verbs[i] not in CHANGES]
+    return replace(entry, batch=EventBatch(entry.batch).blanked(publishes)) if publishes else entry
 
 
 def key_digest(topic: str, key: bytes) -> bytes:
