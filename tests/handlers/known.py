@@ -16,18 +16,7 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-KNOWN: tuple[Known, ...] = (
-    Known(
-        "a split copies the outbox record of a forwarded Kafka record, and never removes it",
-        ("copies_go_away",),
-        ("Kafka between splits",),
-    ),
-    Known(
-        "a forwarded Kafka record can arrive seconds late, behind later events of its key",
-        ("key_order", "no_idle_capacity"),
-        ("Kafka across a split",),
-    ),
-)
+KNOWN: tuple[Known, ...] = ()
 
 
 def known_as(finding):

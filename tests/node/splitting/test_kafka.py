@@ -3,8 +3,10 @@
 import pytest
 import trio
 
+from chronosdb.node.broker.relay import Relay
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.raft.machine.view import FORMER_COUNT_MS
+from chronosdb.wire.errors import Overloaded
 from tests.node.splitting.support import KEYS, home
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record
 from tests.support.kafka_producer import Producer
@@ -65,6 +67,52 @@ async def test_records_for_the_former_count_follow_their_keys_once_and_in_order(
     for key in KEYS:
         own = [(partition, value) for partition, of, value in found if of == key.encode()]
         assert own == [(home(key, 4), value) for value in (b"1", b"2", b"3")]
+
+
+async def test_a_forwarded_record_is_acknowledged_only_once_it_has_arrived(clock, monkeypatch):
+    receive = Relay.receive
+
+    async def receive_late(*arguments):
+        await trio.sleep(3)
+        return await receive(*arguments)
+
+    monkeypatch.setattr(Relay, "receive", receive_late)
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.split_topic("t", 4)
+        assert not (await raw.produce(record(b"first", key=KEY))).error_code
+        await db.publish("t", b"second", key=KEY)
+        assert [value for *_, value in await stored(db)] == [b"first", b"second"]
+
+
+async def test_the_pause_of_a_backup_holds_up_no_forwarded_record_and_confirms_none(clock):
+    async with kafka_broker(clock) as (node, db, raw):
+        await db.split_topic("t", 4)
+        await raw.produce(record(key=KEY))
+        await trio.sleep(1)
+        [source] = [one for one in node.partitions() if one.id.partition == 0]
+        source.relay_gate.pause(10_000)
+        for _ in range(3):
+            with trio.fail_after(0.5):
+                assert not (await raw.produce(record(key=KEY))).error_code
+            await trio.sleep(1)
+        assert source.outbox.backlog == 3
+        await trio.sleep(10)
+        assert source.outbox.backlog == 0
+        assert len(await stored(db)) == 4
+
+
+async def test_retries_add_no_copies_while_the_new_partition_is_out_of_reach(clock, monkeypatch):
+    async def refuse(*_):
+        raise Overloaded("out of reach")
+
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.split_topic("t", 4)
+        with monkeypatch.context() as patch:
+            patch.setattr(Relay, "receive", refuse)
+            for _ in range(3):
+                assert (await raw.produce(record(key=KEY))).error_code
+        await trio.sleep(3)
+        assert len(await stored(db)) == 1
 
 
 async def test_a_record_stays_where_it_was_sent_once_producers_know_the_count(clock):

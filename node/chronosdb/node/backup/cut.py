@@ -15,7 +15,8 @@ the job's transaction. So the ends of a topic's later partitions are chosen firs
 A restored node may repeat such a publish. It uses the same message id, and is deduplicated.
 
 Transactions relay effects between any two partitions, in both directions, so no order suits them.
-Their relays pause while the ends are chosen. Commits go on meanwhile.
+Their relays pause while the ends are chosen. Commits go on meanwhile. Kafka records that are forwarded
+after a split are still sent, because their producer waits for that, but stay in their source's outbox.
 """
 
 from __future__ import annotations

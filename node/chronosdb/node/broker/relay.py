@@ -42,7 +42,7 @@ from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
 from chronosdb.wire.effects import Effects, has_call_times
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError, NotFound, NotLeader
 from chronosdb.wire.messages import LogName
 
 logger = logging.getLogger(__name__)
@@ -88,6 +88,15 @@ class _Lane:
     def is_behind(self) -> bool:
         return bool(self.queue) and self.queue[-1][0] > self.applied
 
+    def is_forwarding(self) -> bool:
+        """Tell whether the next entries are Kafka records that go to their keys' new partition.
+
+        They belong to no transaction, so a backup may hold them without their source's record.
+        """
+        unsent = (entry for serial, entry in self.queue if serial > self.applied)
+        is_own_topic = self.target.topic == self.source.id.topic
+        return is_own_topic and isinstance(next(unsent, None), KafkaEntry)
+
     def unsent(self) -> list[Numbered]:
         """Return the entries of the next request."""
         unsent = (one for one in self.queue if one[0] > self.applied)
@@ -124,6 +133,27 @@ class Relay:
             while lane.applied < last and not lane.failing:
                 lane.awaited.set()
                 await lane.progress.wait()
+
+    async def wait_until_applied(self, source: Partition, targets: Iterable[LogName]) -> None:
+        """Do as `flush`, but also wait for targets that fail. Call with a timeout.
+
+        Raises:
+            NotLeader: the source's next leader will relay the entries.
+        """
+        queues = source.outbox.queues
+        last = {target: queues[target][-1][0] for target in targets if target in queues}
+        for target, serial in last.items():
+            while not self.has_applied(source, target, serial):
+                if source.stopping or (lane := self._lanes.get((source, target))) is None:
+                    raise NotLeader("the partition's leader has changed; try again")
+                lane.awaited.set()
+                with trio.move_on_after(_RETRY_MAX_S):
+                    await lane.progress.wait()
+
+    def is_failing(self, source: Partition, target: LogName) -> bool:
+        """Tell whether the last attempt to send a source's entries to a target has failed."""
+        lane = self._lanes.get((source, target))
+        return lane is not None and lane.failing
 
     def has_applied(self, source: Partition, target: LogName, serial: Serial) -> bool:
         """Tell whether a target is known to have applied an entry of the source's outbox."""
@@ -201,7 +231,8 @@ class Relay:
         source = lane.source
         confirm_at_s = trio.current_time() + _CONFIRM_S
         while lane.is_behind and trio.current_time() < confirm_at_s and not source.stopping:
-            await source.relay_gate.step()
+            if not lane.is_forwarding():
+                await source.relay_gate.step()
             newest = lane.queue[-1][0]
             began_s = trio.current_time()
             if (topic := await self._resolve(lane.target)) is None:
@@ -219,7 +250,8 @@ class Relay:
                 collect_s = _COLLECT_FACTOR * (trio.current_time() - began_s)
                 with trio.move_on_after(min(collect_s, _COLLECT_MAX_S)):
                     await lane.awaited.wait()
-        await _confirm(lane, lane.applied)
+        if await source.relay_gate.wait(unless=lane.is_forwarding):
+            await _confirm(lane, lane.applied)
 
     async def _resolve(self, target: LogName) -> TopicInfo | None:
         """Return the target's topic, or None if it has been deleted."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import Final
 
@@ -21,8 +22,15 @@ class RelayGate:
         """Start no step for `duration_ms`; 0 ends a pause."""
         self._until_s = trio.current_time() + duration_ms / 1000
 
+    async def wait(self, unless: Callable[[], bool] = lambda: False) -> bool:
+        """Wait for the end of a pause. Return False instead as soon as `unless` holds."""
+        while trio.current_time() < self._until_s:
+            if unless():
+                return False
+            await trio.sleep(_POLL_S)
+        return True
+
     async def step(self) -> None:
         """Wait until entries may be sent or confirmed."""
-        while trio.current_time() < self._until_s:  # noqa: ASYNC110 - the deadline can move
-            await trio.sleep(_POLL_S)
+        await self.wait()
         self.steps += 1

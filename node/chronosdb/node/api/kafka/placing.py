@@ -33,10 +33,9 @@ from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects
-from chronosdb.wire.errors import ids_taken
+from chronosdb.wire.errors import Overloaded, ids_taken
 
 _CONCURRENT_SEARCHES: Final = 16
-_ARRIVAL_S: Final = 1.0
 
 #: The row of a batch, and a partition.
 _Places = set[tuple[int, int]]
@@ -83,7 +82,11 @@ class Placer:
     async def forwarded(
         self, leader: Partition, topic: TopicInfo, effects: Effects, *, has_ids: bool
     ) -> Forwarded | None:
-        """Divide a batch that was sent to `leader`, unless all of it stays there; see `place`."""
+        """Divide a batch that was sent to `leader`, unless all of it stays there; see `place`.
+
+        Raises:
+            Overloaded: a target is out of reach, so each of the producer's retries would add a copy.
+        """
         index = leader.id.partition
         routed = await self.place(topic, index, effects, has_ids=has_ids, checks=True)
         if not routed:
@@ -100,12 +103,21 @@ class Placer:
                 leader.transaction_bytes,
             )
         ]
+        for target in {entry.target for entry in entries}:
+            if self._broker.relay.is_failing(leader, target):
+                raise Overloaded(
+                    f"some records belong to partition {target.partition} since the topic's split,"
+                    " and that is out of reach; nothing was stored: try again"
+                )
         return Forwarded(own, entries)
 
     async def wait_for_arrival(self, leader: Partition, forwarded: Forwarded) -> None:
-        """Wait a little for committed records to reach their partitions. They do so in any case."""
-        with trio.move_on_after(_ARRIVAL_S):
-            await self._broker.relay.flush(leader, [entry.target for entry in forwarded.entries])
+        """Wait until committed records have reached their partitions. Call with a timeout.
+
+        If they were acknowledged sooner, a later event of the same key could overtake them.
+        """
+        targets = [entry.target for entry in forwarded.entries]
+        await self._broker.relay.wait_until_applied(leader, targets)
 
     async def _follow_repeats(
         self, topic: TopicInfo, index: int, effects: Effects, places: list[int]
