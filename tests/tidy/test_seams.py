@@ -23,7 +23,7 @@ SEAMS = {
     "node/chronosdb/node/runtime/clock.py": "the node's clock",
     "node/chronosdb/node/runtime/driver.py": "the monotonic clock of a real node's event loop",
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
-    "node/chronosdb/node/runtime/handover.py": "the sockets that a supervisor passes on",
+    "node/chronosdb/node/runtime/socket_passing.py": "the sockets that a supervisor passes on",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
     "node/chronosdb/node/runtime/threads.py": "the node's threads",
     "node/chronosdb/node/runtime/loop_reads.py": "which thread may abandon its reads",

@@ -24,7 +24,7 @@ from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.runtime.handover import ConnectionReceiver
+from chronosdb.node.runtime.socket_passing import ConnectionReceiver
 from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
 from chronosdb.node.workers.findings import FindingsReceiver
 from chronosdb.node.workers.link import SupervisorLink

@@ -27,7 +27,7 @@ from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment, address_in_errors
-from chronosdb.node.runtime.handover import peek
+from chronosdb.node.runtime.socket_passing import peek
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.link import SupervisorLink

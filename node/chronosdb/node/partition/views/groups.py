@@ -11,8 +11,8 @@ import msgspec
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot, Run
 from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.node.partition.views.hidden import Moved
 from chronosdb.node.partition.views.loans import Loans
-from chronosdb.node.partition.views.moved import Moved
 from chronosdb.node.partition.views.roster import Roster
 from chronosdb.sched import ALL_VISIBLE, Cursor, PendingSet, RetryRows, RetryTable, RunSet, Visible
 from chronosdb.sched.runs import NO_RUNS

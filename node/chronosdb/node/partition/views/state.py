@@ -35,9 +35,9 @@ from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.groups import Groups
+from chronosdb.node.partition.views.hidden import Moved
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
-from chronosdb.node.partition.views.moved import Moved
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
