@@ -110,7 +110,7 @@ class Restorer:
 
         def outcome(row: int) -> str | None:
             if not leader.may_show(offsets[row]):
-                has_moved = offsets[row] in leader.history().state.moved.offsets
+                has_moved = offsets[row] in leader.history().state.hidden.offsets
                 return None if request.has_filter or has_moved else "erased"
             due_ms = batch.due[row]
             expires_ms = batch.expires(row)

@@ -377,7 +377,7 @@ def _changed(leader: Partition, plan: Plan) -> list[RunSet]:
 async def _matching(leader: Partition, due: Due, start: int, wanted: pending.Range) -> RunSet:
     """Return the positions of the wanted events among those that fired from `start` on."""
     rows = np.flatnonzero((due.due_ms >= wanted.start_ms) & (due.due_ms < wanted.end_ms))
-    rows = rows[~leader.history().state.moved.offsets.mask(due.offsets[rows])]
+    rows = rows[~leader.history().state.hidden.offsets.mask(due.offsets[rows])]
     if wanted.key is not None:
         rows = rows[await pending.has_key(leader, due.offsets[rows], wanted.key)]
     positions = RunSet()

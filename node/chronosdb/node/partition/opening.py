@@ -182,7 +182,7 @@ class OpenPartition:
         whole log. Does blocking I/O: without the division that the copy has left, it reads the log.
         """
         log = replica.log
-        if not ancestry.splits or replica.state.moved.partitions == ancestry.partitions:
+        if not ancestry.splits or replica.state.hidden.partitions == ancestry.partitions:
             return []
         split = ancestry.splits[-1]
         parent = replace(self.identity, partition=self.identity.partition % split.partitions)

@@ -221,8 +221,8 @@ def _pending(timers: Timers, due: Due) -> Due:
 def _current(timers: Timers, published: Due) -> Due:
     """Return the events that are still pending, with their present due times."""
     due_ms, offsets = _pending(timers, published)
-    if timers.moved:
-        moved = map(timers.moved.get, offsets.tolist(), due_ms.tolist())
+    if timers.rescheduled:
+        moved = map(timers.rescheduled.get, offsets.tolist(), due_ms.tolist())
         due_ms = np.fromiter(moved, np.int64, len(offsets))
     return Due(due_ms, offsets)
 

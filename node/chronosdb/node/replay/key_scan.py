@@ -109,7 +109,7 @@ class KeyScan(Scan):
         events = await self._current(found.where(found.offsets < end.offset))
         timers = history.state.timers
         # This order is that of the replay's cut, and the index knows only the present due times.
-        if history.state.moved_lsn > place.until and any(
+        if history.state.rescheduled_lsn > place.until and any(
             timers.due_of(offset) is not None for offset, _ in events
         ):
             return None

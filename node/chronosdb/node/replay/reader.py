@@ -48,7 +48,7 @@ class ReplayReader:
         """Set the offsets to read next. All events requested earlier must have been returned."""
         assert not self._ready
         self._offsets = offsets
-        self._own = np.flatnonzero(~self._state.moved.offsets.mask(offsets))
+        self._own = np.flatnonzero(~self._state.hidden.offsets.mask(offsets))
         self._next = 0
 
     @property

@@ -70,7 +70,7 @@ class _Parent(NamedTuple):
 
     @classmethod
     def of(cls, partition: Partition) -> _Parent:
-        return cls(partition.id, partition.ancestry, partition.history().state.moved.positions)
+        return cls(partition.id, partition.ancestry, partition.history().state.hidden.positions)
 
 
 @final

@@ -94,19 +94,21 @@ class WorkerSet:
             # Before any drain, so that a start with the former number undoes it.
             self._record(workers=self._config.workers)
         numbers = {*range(FIRST_WORKER + 1, self._config.workers + 1), *self._surplus()}
-        slots = [_Slot(number, is_needed=self._is_needed(number)) for number in sorted(numbers)]
+        places = [
+            _WorkerPlace(number, is_needed=self._is_needed(number)) for number in sorted(numbers)
+        ]
         async with trio.open_nursery() as nursery:
-            for slot in slots:
-                nursery.start_soon(self._keep, slot)
+            for place in places:
+                nursery.start_soon(self._keep, place)
             await nursery.start(self.first.run)
             self._first_started.set()
-            for slot in slots:
-                await slot.settled.wait()
-            is_complete = all(slot.started.is_set() for slot in self._wanted(slots))
+            for place in places:
+                await place.settled.wait()
+            is_complete = all(place.started.is_set() for place in self._wanted(places))
             if self._identity.machine or not is_complete:  # It may have to wait for long.
-                nursery.start_soon(self._finish_changes, slots)
+                nursery.start_soon(self._finish_changes, places)
             else:
-                await self._finish_changes(slots)
+                await self._finish_changes(places)
             task_status.started()
 
     def _is_needed(self, number: int) -> bool:
@@ -115,117 +117,117 @@ class WorkerSet:
             return False
         return not self._identity.machine or self._stored_name(number) is not None
 
-    def _wanted(self, slots: list[_Slot]) -> list[_Slot]:
-        return [slot for slot in slots if slot.number <= self._config.workers]
+    def _wanted(self, places: list[_WorkerPlace]) -> list[_WorkerPlace]:
+        return [place for place in places if place.number <= self._config.workers]
 
     def _surplus(self) -> list[int]:
         numbers = directories.further_workers(self._disk, self._config.data_dir)
         return [number for number in numbers if number > self._config.workers]
 
-    async def _finish_changes(self, slots: list[_Slot]) -> None:
+    async def _finish_changes(self, places: list[_WorkerPlace]) -> None:
         """Move partitions to the added workers, and then record their number and address."""
-        wanted = self._wanted(slots)
-        for slot in wanted:
-            await slot.started.wait()
-        if self._identity.machine and slots:
+        wanted = self._wanted(places)
+        for place in wanted:
+            await place.started.wait()
+        if self._identity.machine and places:
             # Workers that were a standalone node cannot record their machine at an older level.
             await self._membership.finalize_if_alone([one.name for one in self._processes])
-        added = [slot.name for slot in wanted if slot.number > self._identity.workers]
+        added = [place.name for place in wanted if place.number > self._identity.workers]
         if added:
             await self._membership.wait_until_may_grow()
             await self._membership.spread(added)
         if added or self._has_moved:
             self._record(workers=self._config.workers, peers=first_peer_address(self._config))
 
-    async def _keep(self, slot: _Slot) -> None:
+    async def _keep(self, place: _WorkerPlace) -> None:
         """Run a worker after the first. Replace it if it is removed, or retire it if surplus."""
-        is_surplus = slot.number > self._config.workers
+        is_surplus = place.number > self._config.workers
         if not self._identity.machine:
-            await (self._retire_standalone(slot) if is_surplus else self._run_worker(slot))
+            await (self._retire_standalone(place) if is_surplus else self._run_worker(place))
             return
-        if is_surplus and self._stored_name(slot.number) is None:
-            await self._retire_unstarted(slot)
+        if is_surplus and self._stored_name(place.number) is None:
+            await self._retire_unstarted(place)
             return
         while True:
             try:
-                await self._run_worker(slot)
+                await self._run_worker(place)
             except* WorkerRemoved:
-                logger.debug("the cluster has refused worker %s", slot.name)
-            await self._membership.wait_until_removed(slot.name, slot.settled.set)
-            self._forget(slot)
-            slot.is_needed = False
-            await self._persist(slot, partial(self._discard, slot))
-            logger.info("worker %s has left the cluster", slot.name)
+                logger.debug("the cluster has refused worker %s", place.name)
+            await self._membership.wait_until_removed(place.name, place.settled.set)
+            self._forget(place)
+            place.is_needed = False
+            await self._persist(place, partial(self._discard, place))
+            logger.info("worker %s has left the cluster", place.name)
             if is_surplus:
-                slot.settled.set()
+                place.settled.set()
                 return
-            slot.is_successor = True
+            place.is_successor = True
 
-    async def _retire_unstarted(self, slot: _Slot) -> None:
+    async def _retire_unstarted(self, place: _WorkerPlace) -> None:
         """Remove a surplus worker that has no files, if it was admitted at all."""
-        slot.settled.set()
-        if (name := await self._membership.name_of(slot.number)) is not None:
+        place.settled.set()
+        if (name := await self._membership.name_of(place.number)) is not None:
             await self._membership.remove(name)
-            await self._persist(slot, partial(self._discard, slot))
+            await self._persist(place, partial(self._discard, place))
 
-    async def _discard(self, slot: _Slot) -> None:
+    async def _discard(self, place: _WorkerPlace) -> None:
         await trio.lowlevel.checkpoint()
-        directories.discard(self._disk, self._directory(slot.number))
+        directories.discard(self._disk, self._directory(place.number))
 
-    def _forget(self, slot: _Slot) -> None:
-        self._processes[:] = [one for one in self._processes if one.name != slot.name]
-        self._findings.clear(slot.number)
+    def _forget(self, place: _WorkerPlace) -> None:
+        self._processes[:] = [one for one in self._processes if one.name != place.name]
+        self._findings.clear(place.number)
 
-    async def _retire_standalone(self, slot: _Slot) -> None:
+    async def _retire_standalone(self, place: _WorkerPlace) -> None:
         """Drain a surplus worker. It stays a member, because a later start may need its name."""
-        if directories.holds_partitions(self._disk, self._directory(slot.number)):
-            await self._run_worker(slot)
-            self._forget(slot)
+        if directories.holds_partitions(self._disk, self._directory(place.number)):
+            await self._run_worker(place)
+            self._forget(place)
         else:
-            slot.settled.set()
-            await self._membership.drain(worker_name(slot.number))
+            place.settled.set()
+            await self._membership.drain(worker_name(place.number))
 
-    async def _run_worker(self, slot: _Slot) -> None:
+    async def _run_worker(self, place: _WorkerPlace) -> None:
         """Admit a worker if it is new, and run it. Return only when a surplus one has retired."""
-        stored = self._stored_name(slot.number)
+        stored = self._stored_name(place.number)
         if stored:
-            slot.name = stored
+            place.name = stored
         else:
-            await self._persist(slot, partial(self._admit, slot))
+            await self._persist(place, partial(self._admit, place))
         async with trio.open_nursery() as tasks:
             if stored and self._has_moved:
-                tasks.start_soon(self._membership.update_address, slot.number, slot.name)
-            tasks.start_soon(self._persist, slot, partial(self._start, slot, tasks))
-            if slot.number > self._config.workers:
-                await slot.settled.wait()  # If it cannot start, other replicas may stand in.
-                await self._retire(slot)
+                tasks.start_soon(self._membership.update_address, place.number, place.name)
+            tasks.start_soon(self._persist, place, partial(self._start, place, tasks))
+            if place.number > self._config.workers:
+                await place.settled.wait()  # If it cannot start, other replicas may stand in.
+                await self._retire(place)
                 tasks.cancel_scope.cancel()
 
-    async def _persist(self, slot: _Slot, step: Callable[[], Awaitable[None]]) -> None:
-        """Repeat a step until it succeeds. Its failure ends the machine only if `slot` is needed."""
+    async def _persist(self, place: _WorkerPlace, step: Callable[[], Awaitable[None]]) -> None:
+        """Repeat a step until it succeeds. Its failure ends the machine only if `place` is needed."""
         backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         while True:
             try:
                 await step()
             except (WorkerFailed, ConfigError, OSError) as error:
-                if slot.is_needed or isinstance(error, WorkerRemoved):
+                if place.is_needed or isinstance(error, WorkerRemoved):
                     raise
-                is_surplus = slot.number > self._config.workers
-                if self._findings.failed(slot.number, str(error), is_surplus=is_surplus):
-                    logger.warning("worker %d cannot start yet: %s", slot.number, error)
-                slot.has_failed = True
-                slot.settled.set()
+                is_surplus = place.number > self._config.workers
+                if self._findings.failed(place.number, str(error), is_surplus=is_surplus):
+                    logger.warning("worker %d cannot start yet: %s", place.number, error)
+                place.has_failed = True
+                place.settled.set()
                 await trio.sleep(backoff.next_s())
             else:
-                self._findings.clear(slot.number)
+                self._findings.clear(place.number)
                 return
 
-    async def _start(self, slot: _Slot, tasks: trio.Nursery) -> None:
+    async def _start(self, place: _WorkerPlace, tasks: trio.Nursery) -> None:
         """Start a worker. One that has failed to start counts for `/ready` only once it serves."""
-        if not slot.is_needed:
-            await self._check(slot)
-        process = self._process(slot.number, slot.name)
-        if not slot.has_failed:
+        if not place.is_needed:
+            await self._check(place)
+        process = self._process(place.number, place.name)
+        if not place.has_failed:
             self._processes.append(process)
         try:
             await tasks.start(process.run)
@@ -235,35 +237,37 @@ class WorkerSet:
             raise
         if process not in self._processes:
             self._processes.append(process)
-        slot.started.set()
-        slot.settled.set()
-        if slot.is_successor:
+        place.started.set()
+        place.settled.set()
+        if place.is_successor:
             tasks.start_soon(self._membership.spread, [])
 
-    async def _check(self, slot: _Slot) -> None:
+    async def _check(self, place: _WorkerPlace) -> None:
         """Raise WorkerFailed if a worker's ports or directory would keep it from starting."""
-        directory = self._directory(slot.number)
-        if obstacle := await self._port_obstacle(slot) or directory_obstacle(self._disk, directory):
+        directory = self._directory(place.number)
+        if obstacle := await self._port_obstacle(place) or directory_obstacle(
+            self._disk, directory
+        ):
             raise WorkerFailed(f"it {obstacle}")
 
-    async def _port_obstacle(self, slot: _Slot) -> str:
-        config = config_of(self._config, self._identity, slot.number, worker_name(slot.number))
+    async def _port_obstacle(self, place: _WorkerPlace) -> str:
+        config = config_of(self._config, self._identity, place.number, worker_name(place.number))
         return await port_obstacle(self._network, config)
 
-    async def _admit(self, slot: _Slot) -> None:
+    async def _admit(self, place: _WorkerPlace) -> None:
         async def show(awaited: str) -> None:
-            self._findings.waits(slot.number, awaited, await self._port_obstacle(slot))
-            slot.settled.set()
+            self._findings.waits(place.number, awaited, await self._port_obstacle(place))
+            place.settled.set()
 
         await self._membership.wait_until_may_grow(show)
-        if not slot.is_needed:
-            await self._check(slot)
+        if not place.is_needed:
+            await self._check(place)
         if not has_workers_identity(self._disk, self._config.data_dir):
             # A machine that joins gets its replicas from the operator's rebalance, as a node does.
             self._record(workers=self._config.workers if self._is_joining() else FIRST_WORKER)
         # Before the admission, so that a start with fewer workers finds the worker to retire.
-        self._disk.mkdir(self._directory(slot.number))
-        slot.name = await self._membership.admit(slot.number)
+        self._disk.mkdir(self._directory(place.number))
+        place.name = await self._membership.admit(place.number)
 
     def _is_joining(self) -> bool:
         directory = self._directory(FIRST_WORKER)
@@ -271,15 +275,15 @@ class WorkerSet:
         joins = record is not None and record.joins and not record.replaces
         return joins and not directories.holds_partitions(self._disk, directory)
 
-    async def _retire(self, slot: _Slot) -> None:
-        logger.info("worker %s is surplus; it stops when its partitions have moved", slot.name)
-        await self._membership.drain(slot.name)
-        directory = self._directory(slot.number)
+    async def _retire(self, place: _WorkerPlace) -> None:
+        logger.info("worker %s is surplus; it stops when its partitions have moved", place.name)
+        await self._membership.drain(place.name)
+        directory = self._directory(place.number)
         with trio.move_on_after(_DELETION_S):
             while directories.holds_partitions(self._disk, directory):  # noqa: ASYNC110
                 await trio.sleep(_POLL_S)
         if self._identity.machine:
-            await self._membership.remove(slot.name)
+            await self._membership.remove(place.name)
 
     def _process(self, number: int, name: str) -> WorkerProcess:
         def command(before: str | None) -> list[str]:
@@ -306,7 +310,7 @@ class WorkerSet:
             yield db
 
 
-class _Slot:
+class _WorkerPlace:
     """The place of one worker after the first. Its name changes if the worker is replaced."""
 
     def __init__(self, number: int, *, is_needed: bool) -> None:

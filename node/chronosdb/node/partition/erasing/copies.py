@@ -78,7 +78,9 @@ class CopyRemover:
     def has_work(self) -> bool:
         """Tell whether the replica's files may hold copies."""
         state = self._state
-        return state.moved.partitions > 0 and (state.dedup.has_hidden or bool(self._next_segment()))
+        return state.hidden.partitions > 0 and (
+            state.dedup.has_hidden or bool(self._next_segment())
+        )
 
     async def run(self) -> None:
         """Remove copies until none is left."""
@@ -98,7 +100,7 @@ class CopyRemover:
 
     async def _try_step(self) -> float:
         """Clean a segment or the ids if that is possible now, and return how long to wait afterwards."""
-        is_hidden = self._state.moved.partitions == self._ancestry().partitions
+        is_hidden = self._state.hidden.partitions == self._ancestry().partitions
         if not is_hidden or self._feature_level() < FeatureLevel.V6:
             return _RECHECK_S
         try:
@@ -127,14 +129,14 @@ class CopyRemover:
     async def _clean(self, base_lsn: int) -> None:
         """Replace a segment with its blanked and packed copy, and delete its index files."""
         log = self._log
-        moved = self._state.moved
+        hidden = self._state.hidden
         async with self._lock:
-            tag = moved.partitions
+            tag = hidden.partitions
             fork_lsn = self._ancestry().fork_lsn(self._identity.partition)
-            hidden = moved.offsets, moved.visible, fork_lsn
+            wanted = hidden.offsets, hidden.visible, fork_lsn
             copy = await self._run(lambda: log.copy_segment(base_lsn, tag=tag))
         try:
-            await self._run_paced(copy.build(hidden_changes(log, copy.segment, *hidden)))
+            await self._run_paced(copy.build(hidden_changes(log, copy.segment, *wanted)))
             index = self._state.index
             async with self._shared.building:
                 await self._run(index.delete, index.remove_within(copy.segment))

@@ -66,7 +66,7 @@ class Fetcher:
     @property
     def visible(self) -> Visible:
         """The positions that no split has hidden."""
-        return self._state.moved.visible
+        return self._state.hidden.visible
 
     def close(self) -> None:
         """Stop caching log records, because this node no longer leads the partition."""

@@ -138,8 +138,8 @@ class Survivors:
             for start, stop in state.outcomes.withdrawn.overlaps(span[0], span[1] + 1):
                 is_left = (rows.positions < start) | (rows.positions >= stop)
                 rows = Rows(*(column[is_left] for column in rows))
-            if state.moved.offsets:
-                is_left = ~state.moved.offsets.mask(rows.offsets)
+            if state.hidden.offsets:
+                is_left = ~state.hidden.offsets.mask(rows.offsets)
                 rows = Rows(*(column[is_left] for column in rows))
             while at < len(rows.offsets):
                 pages = await events.pages(rows.offsets[at:], READ_BYTES, reader)

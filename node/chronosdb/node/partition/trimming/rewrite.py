@@ -52,9 +52,9 @@ class CarryProposal:
         if erased := rows_among(staging.state.erasures.offsets, load.offsets):
             load.blank(erased)
         due_ms = load.due_ms.copy()
-        if timers.moved:
+        if timers.rescheduled:
             for i in np.flatnonzero(pending).tolist():
-                due_ms[i] = timers.moved.get(int(load.offsets[i]), int(due_ms[i]))
+                due_ms[i] = timers.rescheduled.get(int(load.offsets[i]), int(due_ms[i]))
         ended = load.offsets[~pending].tolist()
         if moved := timers.dues_of(ended):
             due_ms[~pending] = list(map(moved.get, ended, due_ms[~pending].tolist()))

@@ -387,7 +387,7 @@ class LogTrimmer:
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
         if self._upgraded:
             cancelled.discard_all(self._state.dedup.endings.below(cut.offset))
-        cancelled.add_all(self._state.moved.unfired)
+        cancelled.add_all(self._state.hidden.unfired)
         # A maximum-size batch grows slightly in a CARRY record.
         largest = self._record_bytes + self._record_bytes // 4
         budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())

@@ -11,7 +11,7 @@ import msgspec
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot, Run
 from chronosdb.node.partition.stored.view import Changes, Cut, View
-from chronosdb.node.partition.views.hidden import Moved
+from chronosdb.node.partition.views.hidden import HiddenEvents
 from chronosdb.node.partition.views.loans import Loans
 from chronosdb.node.partition.views.roster import Roster
 from chronosdb.sched import ALL_VISIBLE, Cursor, PendingSet, RetryRows, RetryTable, RunSet, Visible
@@ -147,10 +147,10 @@ class GroupState:
 class Groups(dict[str, GroupState], View):
     """The groups by name. Each has one row in the store."""
 
-    def __init__(self, store: KeyValue, moved: Moved) -> None:
+    def __init__(self, store: KeyValue, hidden: HiddenEvents) -> None:
         super().__init__()
         self._store = store
-        self._moved = moved
+        self._hidden = hidden
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
         #: The latest `since_ms` of a deleted group, as far as this process has seen.
@@ -172,7 +172,7 @@ class Groups(dict[str, GroupState], View):
             self.pop(body.group, None)
         else:
             self[body.group] = GroupState(
-                Cursor(body.start, self._moved.visible), since_ms=ts_ms, metadata=body.metadata
+                Cursor(body.start, self._hidden.visible), since_ms=ts_ms, metadata=body.metadata
             )
 
     def settle(self, body: records.Settle) -> None:
@@ -210,7 +210,7 @@ class Groups(dict[str, GroupState], View):
         """Add the groups of a GROUPS record that are missing."""
         for snapshot in written:
             if snapshot.retries.group not in self:
-                self[snapshot.retries.group] = GroupState.of(snapshot, self._moved.visible)
+                self[snapshot.retries.group] = GroupState.of(snapshot, self._hidden.visible)
 
     def clear(self) -> None:
         super().clear()
@@ -218,7 +218,7 @@ class Groups(dict[str, GroupState], View):
 
     def load(self, _lsn: int, /) -> None:
         for key, raw in self._store.scan():
-            self[key.decode()] = GroupState.of(_decode(raw), self._moved.visible)
+            self[key.decode()] = GroupState.of(_decode(raw), self._hidden.visible)
 
     def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Copy the groups now, and encode them lazily in the checkpoint thread."""

@@ -16,8 +16,8 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[int, bytes, bytes, bytes]).decode
 _NONE: Final = PendingSet()
 
 
-class Moved(View):
-    """The moved events of one partition.
+class HiddenEvents(View):
+    """The hidden events of one partition.
 
     Readers treat them as erased. Unlike erased events, they also give up their ids, and groups step
     over them instead of having them withdrawn, which would take a run for every other position.

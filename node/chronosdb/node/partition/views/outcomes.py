@@ -166,9 +166,10 @@ class Outcomes(View):
         return self._created_at.get(group, (0, 0))[1]
 
     def marks(self, start: int, stop: int, *, of_all: bool = False) -> list[Mark]:
-        """Return the valid rows that overlap the positions `[start, stop)`, oldest first.
+        """Return how the positions `[start, stop)` failed or were settled without an ack.
 
-        `of_all` adds those from before a group's last reset.
+        The oldest mark comes first. Marks from before a group's last reset are left out, unless
+        `of_all` is set.
         """
         blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
         rows = dict(self._store.scan(_row_key(start), _row_key(blocks.stop * BLOCK)))

@@ -35,7 +35,7 @@ from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.groups import Groups
-from chronosdb.node.partition.views.hidden import Moved
+from chronosdb.node.partition.views.hidden import HiddenEvents
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
@@ -125,15 +125,15 @@ class PartitionState:
         "epochs",
         "erasures",
         "groups",
+        "hidden",
         "index",
         "is_rebuilt",
         "kept",
         "keys",
-        "moved",
-        "moved_lsn",
         "outbox",
         "outcomes",
         "producers",
+        "rescheduled_lsn",
         "results",
         "retention_ms",
         "rewritten_lsn",
@@ -170,11 +170,11 @@ class PartitionState:
         reserve = partial(memory.dedup.reserve, log_id)
         self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
-        self.moved = moved = add(b"moved", Moved)
-        sources = lambda: timers.pending, reserve, is_stored, lambda: moved.offsets
+        self.hidden = hidden = add(b"moved", HiddenEvents)
+        sources = lambda: timers.pending, reserve, is_stored, lambda: hidden.offsets
         self.dedup = add(b"", lambda rows: DedupIndex(rows, *sources))
         self.results = add(_RESULTS, StoredResults)
-        self.groups = add(b"group:", lambda rows: Groups(rows, moved))
+        self.groups = add(b"group:", lambda rows: Groups(rows, hidden))
         self.outbox = add(_OUTBOX, Outbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
         self.outcomes = add(b"outcome:", Outcomes)
@@ -185,7 +185,7 @@ class PartitionState:
         self.age = add(b"age", LogAge)
         self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
-        self.index = EventIndex(log, lambda: moved.offsets)
+        self.index = EventIndex(log, lambda: hidden.offsets)
         self._dedup_expiry = DedupExpiry(log, self.results)
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
@@ -200,7 +200,7 @@ class PartitionState:
         #: about to be, was rewritten before this LSN.
         self.rewritten_lsn = 0
         #: No event was rescheduled by a record that ends after this.
-        self.moved_lsn = 0
+        self.rescheduled_lsn = 0
         #: The lsn that the last checkpoint in the store has applied.
         self.saved_lsn = 0
         #: Whether `recover` had to begin with the first record.
@@ -307,7 +307,7 @@ class PartitionState:
                 self.dedup.endings.add(offsets, record)
             case Kind.MOVE:
                 self.timers.move(records.read_due(record))
-                self.moved_lsn = record.next_lsn
+                self.rescheduled_lsn = record.next_lsn
             case Kind.ERASE:
                 self.outbox.erase(self.erasures.apply(record))
                 self.index.on_change()
@@ -330,11 +330,11 @@ class PartitionState:
     def _hide(self, hidden: Hidden) -> None:
         """Give up the events that a split has moved to other partitions."""
         self.groups.hide_loans(hidden.positions)
-        self.moved.add(hidden, self.timers.give_up(hidden.offsets))
+        self.hidden.add(hidden, self.timers.give_up(hidden.offsets))
         self.erasures.add_all(hidden.offsets)
         self.index.on_change()
         for group in self.groups.values() if hidden.positions else ():
-            group.step_over(self.moved.visible)
+            group.step_over(self.hidden.visible)
 
     def _apply_to_transactions(self, record: Record) -> None:
         if record.kind in {Kind.PRODUCERS, Kind.HOLD}:
@@ -568,7 +568,7 @@ class PartitionState:
             return False
         checkpoint_chain.verify(self._store)
         self.applied_lsn = self.saved_lsn = meta.applied_lsn
-        self.moved_lsn = meta.applied_lsn
+        self.rescheduled_lsn = meta.applied_lsn
         self.epoch = meta.epoch
         self.rewritten_lsn = meta.rewritten_lsn
         self.deleted_below = meta.deleted_below

@@ -4,7 +4,7 @@ All timers are bucketed by due time, mostly on disk (`slices.py`). The wheel hol
 earliest as its memory allows, up to a time called the *horizon*, and loads more as it drains.
 
 A cancelled or rescheduled timer stays in the wheel and on disk, and is skipped when it comes due:
-`pending` and `moved` are authoritative.
+`pending` and `rescheduled` are authoritative.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ from chronosdb.wal import KeyValue
 _STEP: Final = 32_768
 _PENDING_KEY: Final = b"pending"
 _CANCELLED_KEY: Final = b"cancelled"
-_MOVED_KEY: Final = b"moved"
+_RESCHEDULED_KEY: Final = b"moved"
 _KEPT_KEY: Final = b"kept"
 _ENDED: Final = b"over:"
 
-_decode_moved: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
+_decode_rescheduled: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 _decode_kept: Final = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
@@ -72,7 +72,7 @@ class Timers(View):
         self._kept: dict[int, PendingSet] = {}
         self.counts = DueCounts(self._store)
         #: Rescheduled events that are still pending, and when they are due now.
-        self.moved: dict[int, int] = {}
+        self.rescheduled: dict[int, int] = {}
         #: Last due times of rescheduled events that have ended, until a checkpoint saves them.
         self._ended: dict[int, int] = {}
         self._saving_ended: dict[int, int] = {}
@@ -110,7 +110,7 @@ class Timers(View):
         self.counts.add(due)
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
-        self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
+        self.rescheduled.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
 
     def restore_ended(self, due: Due) -> None:
         """Restore the last due times of rescheduled events that were carried after they ended."""
@@ -145,7 +145,7 @@ class Timers(View):
     def cancel(self, offsets: Int64s) -> None:
         """Mark events as cancelled."""
         mask = self.pending.filter(offsets)
-        self._uncount(offsets if mask is None else offsets[mask], self.moved)
+        self._uncount(offsets if mask is None else offsets[mask], self.rescheduled)
         self._end(offsets)
         self.cancelled.add_many(offsets)
 
@@ -154,9 +154,11 @@ class Timers(View):
         pending = self.pending.copy()
         pending.keep_all(offsets)
         dropped = pending.to_array()
-        self._uncount(dropped, self.moved)
+        self._uncount(dropped, self.rescheduled)
         self.pending.discard_all(pending)
-        self.moved = {at: due_ms for at, due_ms in self.moved.items() if at not in pending}
+        self.rescheduled = {
+            at: due_ms for at, due_ms in self.rescheduled.items() if at not in pending
+        }
         if len(dropped):  # Loading the wheel anew leaves their timers out.
             self._unload(self.wheel.time_ms)
         unfired = self.cancelled.copy()
@@ -173,9 +175,9 @@ class Timers(View):
         mask = self.pending.filter(due.offsets)
         if mask is not None:
             due = due.where(mask)
-        self._uncount(due.offsets, self.moved)
+        self._uncount(due.offsets, self.rescheduled)
         self.counts.add_rescheduled(due.due_ms)
-        self.moved.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
+        self.rescheduled.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
         self._unconfirmed.discard_many(due.offsets)
 
@@ -186,7 +188,7 @@ class Timers(View):
     def dues_of(self, offsets: Sequence[int]) -> dict[int, int]:
         """Return the latest due time of each of `offsets` that was rescheduled, in few reads."""
         dues: dict[int, int] = {}
-        for known in filter(None, (self._saving_ended, self._ended, self.moved)):
+        for known in filter(None, (self._saving_ended, self._ended, self.rescheduled)):
             dues |= {offset: known[offset] for offset in offsets if offset in known}
         others = [offset for offset in offsets if offset not in dues]
         rows = self._store.get_many(_ENDED + offset.to_bytes(8, "big") for offset in others)
@@ -202,7 +204,7 @@ class Timers(View):
             int.from_bytes(key[-8:], "big"): int.from_bytes(raw, "little", signed=True)
             for key, raw in rows
         }
-        for known in filter(None, (self._saving_ended, self._ended, self.moved)):
+        for known in filter(None, (self._saving_ended, self._ended, self.rescheduled)):
             dues |= {offset: known[offset] for offset in known.keys() & range(start, stop)}
         return dues
 
@@ -339,7 +341,7 @@ class Timers(View):
         unfired_ms = self._unfired_ms()
         if unfired_ms is not None:
             due = due.where(due.due_ms >= unfired_ms)
-            self._unconfirmed.discard_many((self._valid(due) if self.moved else due).offsets)
+            self._unconfirmed.discard_many((self._valid(due) if self.rescheduled else due).offsets)
 
     @property
     def has_capacity(self) -> bool:
@@ -379,7 +381,7 @@ class Timers(View):
             return
         self.pending = PendingSet.from_bytes(raw)
         self.cancelled = PendingSet.from_bytes(self._stored(_CANCELLED_KEY))
-        self.moved = _decode_moved(self._stored(_MOVED_KEY))
+        self.rescheduled = _decode_rescheduled(self._stored(_RESCHEDULED_KEY))
         kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
         self.horizon_ms = BEGINNING_MS
@@ -414,7 +416,7 @@ class Timers(View):
             (_KEPT_KEY, msgspec.msgpack.encode(kept)),
             (_PENDING_KEY, self.pending.to_bytes()),
             (_CANCELLED_KEY, self.cancelled.to_bytes()),
-            (_MOVED_KEY, msgspec.msgpack.encode(self.moved)),
+            (_RESCHEDULED_KEY, msgspec.msgpack.encode(self.rescheduled)),
         ]
         ended = [
             (_ENDED + offset.to_bytes(8, "big"), due.to_bytes(8, "little", signed=True))
@@ -447,9 +449,9 @@ class Timers(View):
 
     def _end(self, offsets: Int64s) -> int:
         """Make events no longer pending, and return how many of them were."""
-        if self.moved:
-            for offset in self.moved.keys() & set(offsets.tolist()):
-                self._ended[offset] = self.moved.pop(offset)
+        if self.rescheduled:
+            for offset in self.rescheduled.keys() & set(offsets.tolist()):
+                self._ended[offset] = self.rescheduled.pop(offset)
         return self.pending.discard_many(offsets)
 
     def _uncount(self, offsets: Int64s, moved: dict[int, int]) -> None:
@@ -464,11 +466,11 @@ class Timers(View):
         mask = self.pending.filter(due.offsets)
         if mask is not None:
             due = due.where(mask)
-        if not self.moved or not due.size:
+        if not self.rescheduled or not due.size:
             return due
         rows = zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True)
         # Moved away and back again leaves two equal entries: the dict keeps one of each.
-        kept = {row: i for i, row in enumerate(rows) if self.moved.get(*row) == row[1]}
+        kept = {row: i for i, row in enumerate(rows) if self.rescheduled.get(*row) == row[1]}
         return due.where(np.array(sorted(kept.values()), dtype=np.intp))
 
     @property

@@ -791,7 +791,7 @@ class Committer:
             if value is not None:
                 self._events.cached.remember(value, len(record.body))
             self._state.apply(record, value, ids)
-            self._counters.committed(record, self._state.moved.visible)
+            self._counters.committed(record, self._state.hidden.visible)
         self._state.timers.place()
         self._checkpointer.changed(has_ids=bool(group.published))
         self.end_offset = self._log.next_offset

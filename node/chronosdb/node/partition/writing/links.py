@@ -46,7 +46,7 @@ def _follow(state: PartitionState, result: int | None, stored: _Stored) -> int |
     while result:
         offset = result - 1
         # An event that a split has moved away still leads to those before it.
-        if offset not in state.moved.offsets:
+        if offset not in state.hidden.offsets:
             return offset if state.dedup.is_known(offset) else None
         result = stored(_result_id(offset))
     return None

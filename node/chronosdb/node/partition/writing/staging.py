@@ -81,7 +81,7 @@ class Staging(Struct):
     #: fire, even if the wheel says that it is due.
     withdrawn: dict[int, EventState] = {}
     #: New due times of the events rescheduled in this group.
-    moved: dict[int, int] = {}
+    rescheduled: dict[int, int] = {}
     #: This group's change to the number of pending events, not counting timers that fire.
     waiting: int = 0
     #: The positions that this group's transactions acknowledge, by consumer group.
@@ -198,11 +198,11 @@ class Staging(Struct):
     def move(self, offset: int, due_ms: int) -> None:
         """Stage a new due time for a pending event."""
         self.withdrawn[offset] = EventState.PENDING
-        self.moved[offset] = due_ms
+        self.rescheduled[offset] = due_ms
 
     def moved_to(self, offset: int) -> int | None:
         """Return a pending event's new due time, or None if it was not rescheduled."""
-        return self.moved.get(offset, self.state.timers.moved.get(offset))
+        return self.rescheduled.get(offset, self.state.timers.rescheduled.get(offset))
 
     def cancel(self, offsets: Sequence[int]) -> None:
         """Stage the cancellation of events that are pending, or about to fire."""
