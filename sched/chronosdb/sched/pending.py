@@ -122,11 +122,16 @@ class PendingSet:
         if len(offsets) <= _FEW:
             present = [offset >= 0 and offset in self._bitmap for offset in offsets.tolist()]
             return np.array(present) if False in present else None
-        requested = _bitmap_of(offsets)
+        requested = _bitmap_of(np.sort(offsets))  # A bitmap is built faster in order.
         found = self._bitmap & requested
         if len(found) == len(requested):
             return None
-        return np.isin(offsets, _offsets_of(found))
+        # `np.isin` would sort both arrays again if the offsets are sparse.
+        ordered = _offsets_of(found)
+        if not len(ordered):
+            return np.zeros(len(offsets), np.bool_)
+        is_found: NDArray[np.bool_] = ordered[ordered[:-1].searchsorted(offsets)] == offsets
+        return is_found
 
     def first_from(self, start: int) -> int:
         """Return the first offset from `start` on. There must be one."""

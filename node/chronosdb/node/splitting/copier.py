@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from typing import Final, NamedTuple, final
 
@@ -21,6 +21,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import mark_for_removal, unmark
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.splitting.survey import NEAR_BYTES
 from chronosdb.raft import SplitPhase, TopicInfo
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogClosed, OutOfFiles, OutOfRange, Point
 
@@ -30,10 +31,9 @@ logger = logging.getLogger(__name__)
 _STEP_BYTES: Final = 256 * 1024
 #: A copy's views are saved after this much of the log, which bounds their memory.
 _SAVE_BYTES: Final = 16 * 1024 * 1024
-#: Towards the end they are saved more often, down to this, because clients wait for the last save.
-_LAST_SAVE_BYTES: Final = 1024 * 1024
-#: Opening a log reads its last segment, so a copy that has nearly caught up seals a longer one.
-_LAST_SEGMENT_BYTES: Final = 4 * 1024 * 1024
+#: Clients wait while a copy is opened, which reads its last segment and applies the records after its
+#: checkpoint. Neither is longer than this.
+_OPENING_BYTES: Final = 256 * 1024
 #: How often a copy that has caught up looks for new records, before and during the sealing.
 _FOLLOW_S: Final = 0.1
 _SEALING_S: Final = 0.01
@@ -82,8 +82,10 @@ class Copier:
         self.end_lsn: int | None = None
         #: The same, but only while the copies are synced and would outlast a crash.
         self.durable_lsn: int | None = None
-        #: The same, but unchanged during a step, for reports of progress.
+        #: The same, for reports of progress. It is unchanged during a step, and does not come near
+        #: the log's end before the copies have caught up, because the sealing would then begin.
         self.copied_lsn = 0
+        self._has_caught_up = False
         self._is_marked = False
         #: Why the copies cannot be made; empty if they can.
         self.failure = ""
@@ -149,7 +151,8 @@ class Copier:
             self.durable_lsn = None
             began_s = trio.current_time()
             nbytes = await run(self._copy, log, self.end_lsn, source.committed_lsn)
-            self.copied_lsn = self.end_lsn
+            if self._has_caught_up or source.committed_lsn - self.end_lsn > NEAR_BYTES:
+                self.copied_lsn = self.end_lsn
             if source.phase is not SplitPhase.COPYING:
                 return 0
             # The node gets at least half as much time for its clients as the step has taken.
@@ -164,6 +167,7 @@ class Copier:
         self.end_lsn = None
         self.durable_lsn = None
         self.copied_lsn = 0
+        self._has_caught_up = False
         self._division = None
         await self._env.threads.run(self._close)
         for child in self.children:
@@ -198,7 +202,9 @@ class Copier:
         # From here on, an error leaves the copies with different ends, so they must begin anew.
         self.end_lsn = None
         self._mark()
-        save_bytes = max(_LAST_SAVE_BYTES, min(_SAVE_BYTES, stop_lsn - start_lsn))
+        # The copies are saved when they first catch up, which is before clients begin to wait.
+        catches_up = start_lsn + len(raw) == stop_lsn and not self._has_caught_up
+        save_bytes = 0 if catches_up else _SAVE_BYTES
         for copy in self._copies:
             records = copy.log.copy(raw, is_scratch=True)
             if copy.log.end_lsn < start_lsn + len(raw):
@@ -209,10 +215,8 @@ class Copier:
             if copy.state.applied_lsn - copy.state.saved_lsn >= save_bytes:
                 copy.log.sync()
                 self._save(copy)
-            last = copy.log.segments()[-1]
-            if save_bytes == _LAST_SAVE_BYTES and last.nbytes > _LAST_SEGMENT_BYTES:
-                copy.log.seal(last.start.lsn)
         self._division.add(records)
+        self._has_caught_up |= catches_up
         self.end_lsn = start_lsn + len(raw)
         return len(raw)
 
@@ -236,8 +240,12 @@ class Copier:
     def _hand_over(self) -> None:
         self._make_durable()
         for copy in self._copies:
-            if copy.log.has_space():
+            unsaved_bytes = copy.state.applied_lsn - copy.state.saved_lsn
+            if unsaved_bytes > _OPENING_BYTES and copy.log.has_space():
                 self._save(copy)
+            if (last := copy.log.segments()[-1]).nbytes > _OPENING_BYTES:
+                with suppress(DiskFull):
+                    copy.log.seal(last.start.lsn)
         self._close()
 
     def _close(self) -> None:

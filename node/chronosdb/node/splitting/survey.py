@@ -12,7 +12,7 @@ from chronosdb.raft.machine.by_machine import MachineOf, by_machine, machine_cou
 from chronosdb.wire.units import format_bytes
 
 #: A copy that lacks no more than this is complete within a moment of the last write.
-_NEAR_BYTES: Final = 1024 * 1024
+NEAR_BYTES: Final = 1024 * 1024
 
 
 @final
@@ -94,7 +94,7 @@ class Survey:
             copies = [self._copies.get((node, index)) for node in self._running_replicas(index)]
             if not self._has_enough_replicas(index):
                 return f"too few replicas of partition {index} are running and in sync"
-            if any(copy is None or copy.missing_bytes > _NEAR_BYTES for copy in copies):
+            if any(copy is None or copy.missing_bytes > NEAR_BYTES for copy in copies):
                 return f"partition {index} is being copied"
         return self.unknown_leases()
 
