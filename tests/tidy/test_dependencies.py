@@ -1,4 +1,4 @@
-"""Declared and imported libraries must match docs/dependencies.md."""
+"""Declared and imported libraries must match docs/dependencies.md and tests/DEPENDENCIES.md."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.tidy.repository import (
     requirement_name,
 )
 
-DOCUMENT = read("docs/dependencies.md")
+DOCUMENT = read("docs/dependencies.md") + read("tests/DEPENDENCIES.md")
 RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependencies"]]
 #: The extra that users install for their own tests.
 TESTING = [
