@@ -43,5 +43,5 @@ def test_the_node_readme_lists_every_package() -> None:
 
 
 @pytest.mark.parametrize("path", SEAMS)
-def test_the_architecture_names_each_seam(path: str) -> None:
-    assert f"`{path}`" in read("docs/architecture.md")
+def test_the_node_readme_names_each_seam(path: str) -> None:
+    assert f"`{path}`" in read("node/README.md")
