@@ -20,11 +20,7 @@ class Row(NamedTuple):
     section: str = "peers"
     #: The name of each system's case, with `{}` for the system.
     case: str = "{}"
-    #: What the cases call Redis.
-    redis: str = "Redis"
 
-
-_BULLMQ: Final = {"piece": "bullmq", "redis": "BullMQ"}
 
 #: By the heading of their table.
 ROWS: Final = {
@@ -35,12 +31,6 @@ ROWS: Final = {
         Row("Batches of 1,000, sustained", "sustained", "events/s"),
         Row("Single publishes on 64 connections", "connections", "events/s"),
         Row("Celery's worker, from a backlog", "celery", "tasks/s"),
-        Row(
-            "The TypeScript worker against BullMQ, from a backlog",
-            figure="jobs/s",
-            case="{}: backlog, concurrency 16",
-            **_BULLMQ,
-        ),
     ),
     "Time (below 1, ChronosDB is faster)": (
         *(
@@ -52,12 +42,6 @@ ROWS: Final = {
         Row("Single publishes on 64 connections at 5,000/s: p50", "latency", "p50 ms"),
         Row("Single publishes on 64 connections at 5,000/s: p99", "latency", "p99 ms"),
         Row("Celery's enqueue of a delayed task: p50", "celery", "enqueue p50 ms"),
-        Row(
-            "The TypeScript worker against BullMQ at 200/s: lateness p99",
-            figure="p99 ms",
-            case="{}: 200/s",
-            **_BULLMQ,
-        ),
     ),
 }
 
@@ -77,7 +61,6 @@ def _ratio(record: Record, row: Row, system: str) -> str:
     if (table := record.table(row.piece)) is None:
         return ""
     ours, theirs = (
-        cells.median(table, row.case.format(name), row.figure)
-        for name in ("ChronosDB", row.redis if system == "Redis" else system)
+        cells.median(table, row.case.format(name), row.figure) for name in ("ChronosDB", system)
     )
     return cells.shown(float(f"{ours / theirs:.2g}")) if ours and theirs else ""
