@@ -12,6 +12,7 @@ import pytest
 
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
+from tests.tidy.test_tour import normalized
 
 
 @pytest.mark.slow
@@ -31,6 +32,8 @@ def test_a_topic_grows_from_one_process_to_three_machines(tmp_path):
             if not step.starts_node:
                 command = ["bash", "-euc", body]
                 output = subprocess.check_output(command, cwd=tmp_path, env=shell, timeout=120)
+                if step.output:
+                    assert normalized(output.decode()) == normalized(step.output)
                 continue
             name = re.search(r"--data-dir (\w+)", body)[1]
             if name in nodes:
