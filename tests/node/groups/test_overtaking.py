@@ -105,6 +105,25 @@ async def test_quick_workers_get_each_event_once(node, db, sent):
         assert sum(sent) == 2000
 
 
+async def test_a_worker_with_many_credits_gets_them_at_once(node, db, sent):
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add(credits=1000)
+        await db.publish_many("t", jobs([0.0001] * 1000))
+        await trio.sleep(1)
+        assert len(fleet.starts) == 1000
+        assert len(sent) < 5
+
+
+async def test_a_worker_with_many_credits_hands_back_what_waits_behind_a_long_job(node, db):
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add(credits=1000)
+        await db.publish_many("t", jobs([LONG_S] + [0.02] * 1500))
+        await trio.sleep(2)
+        assert "1" in fleet.starts
+
+
 async def test_an_only_worker_keeps_its_buffer(node, db, sent):
     async with fleet_of(node) as fleet:
         await fleet.add()

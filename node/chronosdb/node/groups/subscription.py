@@ -38,6 +38,8 @@ _INQUIRY_S: Final = 0.5
 _SMALL_FRAME_BYTES: Final = 32 * 1024
 #: The slots that a worker is taken to have at first, if its library is too old to declare them.
 _ASSUMED_SLOTS: Final = 8
+#: The most credits beyond its slots that a worker has by default.
+_DEFAULT_BUFFER: Final = 256
 #: The ranges of events that one message stops.
 _STOP_RUNS: Final = 1024
 
@@ -297,7 +299,11 @@ def _slots(request: Subscribe) -> Slots | None:
     """Return a member's slots. Of older libraries, only workers allow for stalls by default.
 
     Any other consumer that does so is found out by its first ack; see `Subscription.note_ack`.
+    A worker that has asked for a large buffer is taken to be quick until it proves otherwise.
     """
     if request.slots is None and request.cooperative and request.stall_ms:
         return Slots(_ASSUMED_SLOTS, ahead=MAX_CREDITS)
-    return Slots(request.slots) if request.slots else None
+    if not request.slots:
+        return None
+    is_large = request.credits > request.slots + _DEFAULT_BUFFER and not request.reserves
+    return Slots(request.slots, ahead=request.credits if is_large else 0)
