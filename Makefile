@@ -86,6 +86,7 @@ bench-peers: $(READY) ## compare with other servers and job libraries, installin
 	$(BIN)/python -m bench peers --peer redis --peer postgresql --peer nats --record
 	$(BIN)/python -m bench celery --record
 	$(BIN)/python -m bench jobs --record
+	$(BIN)/python -m bench mixed --record
 
 bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node and redis-server (about 7 minutes)
 	npm ci --ignore-scripts --prefix client/typescript

@@ -44,6 +44,7 @@ from bench.pieces import (
     lateness,
     limits,
     machines,
+    mixed,
     nodes,
     partitions,
     pending,
@@ -110,10 +111,11 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "celery": celery.piece,
     "revoke": revoke.piece,
     "jobs": jobs.piece,
+    "mixed": mixed.piece,
 }
 
 #: Pieces that need another system, and are recorded with the comparison.
-_COMPARISONS: Final = ("bullmq", "celery", "revoke", "jobs")
+_COMPARISONS: Final = ("bullmq", "celery", "revoke", "jobs", "mixed")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
 _EXPLICIT_ONLY: Final = (
     "capacity",

@@ -42,6 +42,7 @@ def pages() -> dict[Path, str]:
     records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
     performance = replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records))
     readme = replaced(README.read_text(), "figures", figures.table(records))
+    readme = replaced(readme, "mixed", libraries.mixed_table(records["peers"]))
     texts = {
         README: replaced(readme, "libraries", libraries.table(records["peers"])),
         PERFORMANCE: replaced(performance, "costs", costs.table(records["bench"])),

@@ -1,4 +1,4 @@
-"""The README's comparison with job libraries, filled in from the recorded piece `jobs`."""
+"""The README's comparison with job libraries, filled in from the recorded pieces `jobs` and `mixed`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from bench import cells
 from bench.case import Table
+from bench.pieces import mixed
 from bench.pieces.jobs import TUNED
 from bench.record import Record
 
@@ -39,6 +40,21 @@ def table(record: Record) -> str:
     for row in ROWS:
         texts = [_cell(measured, row, system) for system in systems]
         lines.append(f"| {row.work} | {' | '.join(texts)} |")
+    return "\n".join([*lines, ""])
+
+
+def mixed_table(record: Record) -> str:
+    """Render the results of long and short jobs as Markdown, with a column for each system."""
+    if (measured := record.table("mixed")) is None:
+        return ""
+    systems = [result.case for result in measured.results if result.runs]
+    lines = [f"| Work | {' | '.join(systems)} |", "|---|" + "---:|" * len(systems)]
+    for work, figure, template in (
+        ("Jobs that waited over 2 s while later ones ran", mixed.PASSED_OVER, "{:.0f}"),
+        ("All jobs have started after", mixed.ALL_STARTED, "{:.1f} s"),
+    ):
+        texts = [template.format(cells.median(measured, one, figure)) for one in systems]
+        lines.append(f"| {work} | {' | '.join(texts)} |")
     return "\n".join([*lines, ""])
 
 

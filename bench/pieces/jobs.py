@@ -154,13 +154,15 @@ class _Application:
 
 
 @contextmanager
-def _node(lab: Lab) -> Iterator[str]:
+def on_node(lab: Lab) -> Iterator[str]:
+    """Run a node, and yield its address."""
     with lab.node() as node:
         yield node.address
 
 
 @contextmanager
-def _redis(lab: Lab) -> Iterator[str]:
+def on_redis(lab: Lab) -> Iterator[str]:
+    """Run a Redis that syncs each write, and yield its address."""
     with plain_redis(lab) as port:
         yield f"127.0.0.1:{port}"
 
@@ -180,10 +182,10 @@ def _postgres(lab: Lab) -> Iterator[str]:
             server.kill()
 
 
-_OURS: Final = _System("ChronosDB", (), _node)
+_OURS: Final = _System("ChronosDB", (), on_node)
 _OTHERS: Final = (
     _System("Oban", ("oban",), _postgres),
     _System("Procrastinate", ("procrastinate",), _postgres),
-    _System("Dramatiq", ("dramatiq", "redis"), _redis),
-    _System("Celery", ("celery", "redis"), _redis),
+    _System("Dramatiq", ("dramatiq", "redis"), on_redis),
+    _System("Celery", ("celery", "redis"), on_redis),
 )

@@ -14,6 +14,7 @@ from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine
 from bench.measuring import Options, measure, select
+from bench.pieces.mixed import passed_over_s
 from bench.record import Record, read_record, write_record
 
 
@@ -206,3 +207,7 @@ def test_markdown_shows_date_machine_figures_and_failures() -> None:
         "",
         "broken failed: it did not start",
     ]
+
+
+def test_a_job_is_passed_over_from_the_first_start_of_a_later_one() -> None:
+    assert passed_over_s({0: 1, 1: 9, 2: 4, 3: 3, 4: 5}) == [0, 0, 1, 6, 0]

@@ -58,6 +58,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("churn --seconds 4", "end MB"),
         ("celery --events 1000 --case ChronosDB", "tasks/s"),
         ("jobs --events 1000 --seconds 1 --case ChronosDB", "jobs/s"),
+        ("mixed --events 1000 --seconds 1 --case ChronosDB", "all started after s"),
         ("keys --count 1000", "cold ms"),
         ("webhooks --events 1000 --case drain", "calls/s"),
     ],
