@@ -53,8 +53,7 @@ async def observed(db, published):
     return found
 
 
-async def test_the_copies_go_and_everything_else_stays(site, monkeypatch):
-    monkeypatch.setattr(copies, "_DELAY_S", 5)
+async def test_the_copies_go_and_everything_else_stays(site):
     async with site() as (nodes, db):
         later_ms = nodes[0].now_ms + DAY_MS
         published = events("job") + events("timer", schedule_ts=later_ms)
@@ -71,7 +70,7 @@ async def test_the_copies_go_and_everything_else_stays(site, monkeypatch):
         texts = [one.payload for one in published] + [f"<job-{k}>".encode() for k in KEYS[1::2]]
         before = await observed(db, published)
         assert counts(nodes[0], texts) == {4}
-        await trio.sleep(7)
+        await trio.sleep(12)
         assert [counts(node, texts) for node in nodes] == [{1}] * len(nodes)
         assert await observed(db, published) == before
         assert (await db.restore_cancelled("t")).restored == 1
@@ -145,7 +144,7 @@ async def test_the_cleaning_keeps_to_its_rate(clock, monkeypatch):
         await db.create_topic("t")
         await db.publish_many("t", published)
         await db.split_topic("t", 2)
-        await trio.sleep(copies._DELAY_S + 15)  # Each of the two logs takes ten seconds.
+        await trio.sleep(25)  # Each of the two logs takes ten seconds.
         assert counts(node, [one.payload for one in published]) == {1, 2}
         await trio.sleep(10)
         assert counts(node, [one.payload for one in published]) == {1}

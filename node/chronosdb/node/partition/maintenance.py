@@ -13,6 +13,7 @@ from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.key_search import KeyIndexer
 from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -62,6 +63,15 @@ def maintenance(
         save=save,
     )
     chores = KeyIndexer(env.threads, state, name), remover
+    ancestry = context().ancestry
+    is_hiding = ancestry.splits and state.hidden.partitions != ancestry.partitions
     return Indexer(
-        env.threads, state.index, shared, name, chores, times=state.times, long_chore=copies
+        env.threads,
+        state.index,
+        shared,
+        name,
+        chores,
+        times=state.times,
+        long_chore=copies,
+        delay_s=SPLIT_OPENING_S if is_hiding or state.hidden.is_new else 0,
     )

@@ -30,8 +30,8 @@ from chronosdb.wal import DiskFull, OutOfRange, SegmentInfo, WalError
 
 logger = logging.getLogger(__name__)
 
-#: The work begins this long after a replica opens, which leaves the time to its waiting clients.
-_DELAY_S: Final = 10.0
+#: The work begins this long after the replica's indexer has, which leaves the time to waiting clients.
+_DELAY_S: Final = 5.0
 #: A node cleans at most this many bytes of log per second, and for at most this part of the time.
 _RATE: Final = 64 * 1024 * 1024
 _TIME_SHARE: Final = 1 / 3

@@ -88,7 +88,10 @@ class Indexer:
         *,
         times: LogTime,
         long_chore: LongChore,
+        delay_s: float = 0,
     ) -> None:
+        #: The wait before the first work.
+        self._delay_s = delay_s
         self._long_chore = long_chore
         self._times = times
         self._chores = chores
@@ -106,6 +109,8 @@ class Indexer:
         index.on_change = self._wake.set
         self._shared.indexes.append(index)
         try:
+            if self._delay_s:
+                await trio.sleep(self._delay_s)
             if next(index.plans(tail=True), None):
                 self._wake.set()
             while not self._long_chore.has_work():

@@ -14,6 +14,8 @@ from chronosdb.wal import KeyValue
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, bytes, bytes, bytes]).decode
 #: Shared by all partitions that were never split, and never changed.
 _NONE: Final = PendingSet()
+#: After a split, clients wait until all partitions are open. Background work waits this long.
+SPLIT_OPENING_S: Final = 5.0
 
 
 class HiddenEvents(View):
@@ -25,6 +27,8 @@ class HiddenEvents(View):
 
     def __init__(self, store: KeyValue) -> None:
         self._store = store
+        #: Whether events were hidden since the replica was opened.
+        self.is_new = False
         self.clear()
 
     def clear(self) -> None:
@@ -41,6 +45,7 @@ class HiddenEvents(View):
 
     def add(self, hidden: Hidden, unfired: PendingSet) -> None:
         """Apply a HIDE record. `unfired` are those of its events that are pending or cancelled."""
+        self.is_new = True
         self.partitions = hidden.partitions or self.partitions
         self.offsets = _union(self.offsets, hidden.offsets)
         self.positions = _union(self.positions, hidden.positions)

@@ -15,9 +15,12 @@ from chronosdb.node.runtime.signal import Signal
 
 
 class Loader:
-    """Refills one partition's timing wheel."""
+    """Refills one partition's timing wheel, from `delay_s` after its start on."""
 
-    def __init__(self, env: Environment, timers: Timers, checkpointer: Checkpointer) -> None:
+    def __init__(
+        self, env: Environment, timers: Timers, checkpointer: Checkpointer, delay_s: float = 0
+    ) -> None:
+        self._delay_s = delay_s
         self._env = env
         self._timers = timers
         self._checkpointer = checkpointer
@@ -34,6 +37,8 @@ class Loader:
         Raises:
             ViewsCorrupt: the timers in the key-value store cannot be read.
         """
+        if self._delay_s:
+            await trio.sleep(self._delay_s)
         while True:
             while self._timers.has_capacity:
                 await self._load()
