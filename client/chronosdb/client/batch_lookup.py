@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import TypeAlias
 
 from chronosdb.client.lookup import ChangeResult, checked_outcome
@@ -15,7 +16,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, Conflict, InvalidArgument, ProtocolError
 from chronosdb.wire.event import Key, MessageId, check_key, check_message_id
 from chronosdb.wire.messages.events import MAX_BATCH_IDS
-from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
+from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome, partition_for
 from chronosdb.wire.text import text_id
 
 #: A message id and a key.
@@ -52,13 +53,19 @@ class BatchLookup:
         self._topic = topic
         self._names = names
         self._partitions = partitions
-        self._searches = [IdSearch(key, message_id, partitions) for message_id, key in names]
-        self._homes = [(i, search.home) for i, search in enumerate(self._searches)]
+        self._homes = [
+            (i, partition_for(key, message_id, partitions))
+            for i, (message_id, key) in enumerate(names)
+        ]
+
+    @cached_property
+    def _searches(self) -> list[IdSearch]:
+        return [IdSearch(key, message_id, self._partitions) for message_id, key in self._names]
 
     async def get(self, *, home_only: bool) -> list[StoredEvent | None]:
         """Look the events up in their home partitions, and then the missing ones in all others."""
         events = await self._read(self._homes)
-        if home_only:
+        if home_only or (not events and self._partitions == 1):
             return list(map(events.get, self._homes))
         missing = [i for i, search in enumerate(self._searches) if not search.matches]
         events |= await self._read(self._others(missing))
