@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing
+from threading import Event
 
 import pytest
 import trio
@@ -17,7 +18,8 @@ from celery.exceptions import TaskRevokedError
 from chronosdb.client import InvalidArgument
 from chronosdb.client.sync import connect
 from chronosdb.contrib import outbox
-from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.celery import through_outbox, watch
+from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.revocation import Revocations
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
@@ -238,6 +240,38 @@ def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, n
     assert sum(b"revoke" in event.payload for event in heard) == 1
     assert len(sent) == len(heard)
     assert [event.message_id for event in db.pending(f"{name}.celery")] == ids[4:]
+
+
+def test_a_batch_of_revocations_is_broadcast_before_it_is_noted(site, db, name, monkeypatch):
+    heard = []
+    broadcasts = f"{name}.celery.pidbox__broadcast"
+    monkeypatch.setattr(
+        Revocations, "note", lambda *_: heard.extend(db.replay(broadcasts, by="published"))
+    )
+    with site.app.connection() as connection:
+        site.app.control.mailbox.get_queue("listener")(connection).declare()
+        site.app.control.revoke([f"task-{number}" for number in range(10)])
+    assert len(heard) == 1
+
+
+def test_a_worker_that_has_just_missed_a_batch_of_revocations_reads_its_notes(site, monkeypatch):
+    monkeypatch.setattr(watch, "_REFRESH_S", 3600)
+    note = Revocations.note
+    refreshed = Event()
+    with site.app.connection() as connection:
+        channel = connection.default_channel
+        channel.queue_declare("jobs")
+
+        def start_and_note(*arguments):
+            channel.broker.watch.add(refreshed.set)
+            assert refreshed.wait(40)
+            note(*arguments)
+
+        monkeypatch.setattr(Revocations, "note", start_and_note)
+        site.app.control.revoke([f"task-{number}" for number in range(10)])
+        task = Envelope(b"", None, None, {"task": "record", "id": "task-0"}, {})
+        until(lambda: channel.broker.revocations.is_noted(task, 1, 1), timeout_s=10)
+        channel.broker.watch.remove(refreshed.set)
 
 
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])

@@ -29,7 +29,7 @@ REASONS = {
     },
     "20 queues": {"celery.revoke": "An id does not say in which queue its task is."},
     "1,000 ids": {
-        "celery.revoke": "For many ids, it first asks whether a queue has any task.",
+        "celery.revoke": "For many ids, it announces the notes, and asks whether a queue has any task.",
         "celery.through_outbox: countdown": "Two ids for each task take two requests.",
     },
     "backlog of 100,000": {

@@ -1,7 +1,7 @@
 """Bindings, stored so that a producer routes to queues that only workers have declared.
 
 Each binding is an event that stays pending. Removing the binding cancels it. The events that fire
-in the same topic announce new bands of priorities.
+in the same topic announce new bands of priorities, and batches of revocations.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class Bindings:
             self._cache.pop(binding.exchange, None)
 
     def announce(self, topic: str) -> None:
-        """Tell the running workers about a new topic."""
+        """Tell the running workers about a new topic, or about new notes in that of the revocations."""
         self._db.publish(self._topic, topic)
 
     def remove(self, binding: Binding) -> None:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 from kombu.exceptions import ChannelError
 
-from chronosdb.client import ChronosError, ConnectionLost
+from chronosdb.client import AuthError, ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, connect
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.continuation import may_be_continuation
@@ -46,6 +47,8 @@ _CONTINUATION_S: Final = 150.0
 #: no node is asked for `_UNASKED_S`.
 _ASK_S: Final = 0.25
 _UNASKED_S: Final = 10.0
+#: A revocation of this many tasks is broadcast first, which costs each worker two requests.
+_MANY_REVOKED: Final = 10
 
 
 class Exchange(NamedTuple):
@@ -162,15 +165,28 @@ class Broker:
             self._publish_to(envelope.routing_key, envelope, send_id)
             return
         if ids := revoked_ids(envelope):
-            # The notes come first, so that a worker which starts now misses nothing. Running
-            # workers must hear of it before the slower work on the bindings and the queues.
-            self.revocations.note(ids)
-            if not is_offline():
-                self.mailboxes.send_early(envelope, send_id)
+            self._tell_workers(ids, envelope, send_id)
             self._publish_through_exchange(envelope, send_id, mandatory=mandatory)
             self.revocations.withdraw(self._topics_of_tasks(), ids)
         else:
             self._publish_through_exchange(envelope, send_id, mandatory=mandatory)
+
+    def _tell_workers(self, ids: list[str], envelope: Envelope, send_id: str) -> None:
+        """Note and broadcast a revocation, before the slower work on the bindings and the queues.
+
+        A worker that starts between the two must not miss both. So either the notes come first, or
+        an announcement follows them, on which every worker reads them.
+        """
+        if is_offline():
+            self.revocations.note(ids)
+        elif len(ids) < _MANY_REVOKED:
+            self.revocations.note(ids)
+            self.mailboxes.send_early(envelope, send_id)
+        else:
+            self.mailboxes.send_early(envelope, send_id)
+            self.revocations.note(ids)
+            with suppress(NotFound, AuthError):  # Workers also read the notes periodically.
+                self.bindings.announce(self.names.revoked)
 
     def _publish_through_exchange(
         self, envelope: Envelope, send_id: str, *, mandatory: bool
