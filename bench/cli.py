@@ -56,6 +56,7 @@ from bench.pieces import (
     revoke,
     scale,
     secure,
+    sends,
     split,
     steady,
     tenants,
@@ -109,11 +110,12 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "bullmq": bullmq.piece,
     "celery": celery.piece,
     "revoke": revoke.piece,
+    "sends": sends.piece,
     "jobs": jobs.piece,
 }
 
 #: Pieces that need another system, and are recorded with the comparison.
-_COMPARISONS: Final = ("bullmq", "celery", "revoke", "jobs")
+_COMPARISONS: Final = ("bullmq", "celery", "revoke", "sends", "jobs")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
 _EXPLICIT_ONLY: Final = (
     "capacity",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,8 @@ from bench.cli import PIECES, main
 from bench.record import read_record
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
+
+needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
 
 @pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all", "headline", "record"])
@@ -57,6 +60,8 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("limits --percent 1", "start s"),
         ("churn --seconds 4", "end MB"),
         ("celery --events 1000 --case ChronosDB", "tasks/s"),
+        ("revoke --case ChronosDB", "heard ms"),
+        pytest.param("sends --events 1000", "ChronosDB / Redis", marks=needs_redis),
         ("jobs --events 1000 --seconds 1 --case ChronosDB", "jobs/s"),
         ("keys --count 1000", "cold ms"),
         ("webhooks --events 1000 --case drain", "calls/s"),
