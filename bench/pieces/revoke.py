@@ -13,13 +13,15 @@ from typing import Final
 from bench.case import Case, Figures, Piece
 from bench.distance import distant
 from bench.errors import BenchError
-from bench.lab import Lab
+from bench.lab import Lab, interrupted_after
 from bench.peers.redis import plain_redis
 
 _ROUND_TRIP_S: Final = 0.01
 _QUEUES: Final = 20
 #: Longer than a producer caches anything.
 _PAUSE_S: Final = 2.5
+#: On Redis, Celery waits for a response, and retries a control command, without a limit.
+_LIMIT_S: Final = 120.0
 
 
 def piece(events: int = 1000) -> Piece:
@@ -48,10 +50,14 @@ def _measure(name: str, tasks: int, lab: Lab) -> Figures:
         return lab.run(_revoke, f"{scheme}://{address}", f"{scheme}://{far}", tasks)
 
 
-async def _revoke(near_url: str, far_url: str, tasks: int) -> Figures:
+async def _revoke(near_url: str, far_url: str, tasks: int, limit_s: float = _LIMIT_S) -> Figures:
     celery = import_module("celery")
     heard_s: list[float] = []
-    with celery.Celery(broker=near_url) as near, celery.Celery(broker=far_url) as far:
+    with (
+        interrupted_after(limit_s),
+        celery.Celery(broker=near_url) as near,
+        celery.Celery(broker=far_url) as far,
+    ):
         for number in range(10 * _QUEUES):
             near.send_task("job", queue=f"q{number % _QUEUES}")
         ids = [
@@ -69,7 +75,7 @@ async def _revoke(near_url: str, far_url: str, tasks: int) -> Figures:
                     if len(heard_s) == 2:
                         return
 
-            (listener := Thread(target=listen)).start()
+            (listener := Thread(target=listen, daemon=True)).start()
             time.sleep(0.5)  # noqa: ASYNC251 - the process does nothing else
             far.control.revoke("connects")
             time.sleep(_PAUSE_S)  # noqa: ASYNC251

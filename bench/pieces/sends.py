@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from bench.case import Case, Figures, Piece
 from bench.errors import BenchError
-from bench.lab import WORK_S_MAX, Lab
+from bench.lab import WORK_S_MAX, Lab, interrupted_after
 from bench.peers.redis import plain_redis
 
 _DAY_S: Final = 86_400
@@ -58,7 +58,7 @@ def _own_ids_s(tasks: int, lab: Lab, urls: Sequence[str]) -> list[float]:
 async def _send_with_own_ids(urls: Sequence[str], count: int) -> list[float]:
     celery = import_module("celery")
     times_s: dict[Any, list[float]] = {}
-    with ExitStack() as stack:
+    with interrupted_after(WORK_S_MAX), ExitStack() as stack:
         for url in urls:
             app = stack.enter_context(celery.Celery(broker=url, set_as_current=False))
             times_s[app.task(name="job", shared=False, ignore_result=True)(_job)] = []
