@@ -155,9 +155,11 @@ async def freezable(node, consume):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run)
         await trio.sleep(1)
-        yield process
-        nursery.cancel_scope.cancel()
-        process.go_on()
+        try:
+            yield process
+        finally:
+            nursery.cancel_scope.cancel()
+            process.go_on()
 
 
 def hanging_worker(mode=None):
