@@ -10,6 +10,7 @@ from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import drain, source
 from tests.node.splitting.support import KEYS, home
+from tests.support.fleet import fleet_of
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
@@ -387,3 +388,19 @@ async def test_the_stop_of_a_moved_job_outlasts_a_crash(clock):
         await job.nack()
         assert await received(events, 3) == [("next", 1)]
         assert [letter async for letter in db.dlq.list("t")] == []
+
+
+@pytest.mark.parametrize("workers", [2, 3, 4])
+async def test_an_ordered_group_goes_on_in_the_partition_that_a_running_job_has_left(
+    clock, workers
+):
+    async with standalone(clock) as (node, db), fleet_of(node) as fleet:
+        for _ in range(workers):
+            await fleet.add(mode="ordered", concurrency=2)
+        await trio.sleep(1)
+        await db.publish("t", "60", message_id="long", key=MOVES)
+        await trio.sleep(1)
+        await split(db, 2)
+        await db.publish("t", "0", message_id="short", key=STAYS)
+        await trio.sleep(2)
+        assert "short" in fleet.starts

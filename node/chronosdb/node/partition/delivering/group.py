@@ -207,8 +207,12 @@ class Group:
             self.gate.detach(self.queue, moves=moves)
 
     def awaits_former(self) -> bool:
-        """Tell whether any of the `former` members still has a lease, and forget them if not."""
-        if not any(self.queue.in_flight(former.id) for former in self.former):
+        """Tell whether any of the `former` members still has a lease, and forget them if not.
+
+        A borrowed event does not count. It holds up the partition that has it now.
+        """
+        borrowed = self.borrowed.leases.in_flight if self.borrowed else lambda _member: 0
+        if not any(self.queue.in_flight(one.id) > borrowed(one.id) for one in self.former):
             self.former.clear()
         return bool(self.former)
 
