@@ -83,6 +83,24 @@ async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
         assert sum(name.startswith("urgent") for name in fleet.starts) == 4
 
 
+async def test_busy_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, db, sent):
+    """Otherwise it could be with the wrong worker whenever jobs of whole seconds end."""
+    await db.create_topic("urgent")
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([LONG_S] * 2))
+        await trio.sleep(2)
+        await db.publish("urgent", "0")
+        await trio.sleep(2)
+        moves = set()
+        for _ in range(20):
+            sent.clear()
+            await trio.sleep(2)
+            moves.add(len(sent))
+        assert len(moves) > 2
+
+
 async def test_nothing_moves_while_all_workers_are_in_long_jobs(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(3):

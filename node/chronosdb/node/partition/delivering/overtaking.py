@@ -32,6 +32,11 @@ from chronosdb.sched import GroupQueue
 #: wait twice as long.
 _WAIT_MS: Final = 450
 _REVIEW_MS: Final = 50
+#: An event goes back and forth between stuck members. At a fixed pace, it could miss each of them
+#: whenever that finishes a job. So they keep it for a random time: after the least, each review
+#: has this chance of moving it.
+_STUCK_WAIT_MS: Final = 150
+_MOVE_CHANCE: Final = 0.2
 #: The first rest, which doubles up to `_DOUBLINGS` times while the member stays stuck.
 _REST_MS: Final = 1000
 _DOUBLINGS: Final = 4
@@ -153,7 +158,7 @@ class OvertakingWatch:
             buffer.watched = buffer.latest
             buffer.later = 0
         watched = buffer.watched
-        if now_ms < watched.at_ms + _WAIT_MS or is_making_room(pool, member):
+        if not self._has_waited(slots, now_ms - watched.at_ms) or is_making_room(pool, member):
             return
         if (
             pool.started > watched.number
@@ -161,6 +166,11 @@ class OvertakingWatch:
             or pool.has_other(member)
         ):
             self._take_back(buffer, held, now_ms)
+
+    def _has_waited(self, slots: Slots, waited_ms: int) -> bool:
+        if slots.cap is None or not _STUCK_WAIT_MS <= waited_ms < _WAIT_MS:
+            return waited_ms >= _WAIT_MS
+        return self._host.unit() < _MOVE_CHANCE
 
     def _take_back(self, buffer: _Buffer, held: int, now_ms: int) -> None:
         """Take a member's buffer, but leave a quick member enough to go on with."""
