@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import suppress
 from functools import cached_property
 from typing import TypeAlias
@@ -30,7 +30,8 @@ def check_names(topic: str, events: Iterable[tuple[MessageId, Key | None]]) -> l
     check_name("topic", topic)
     names = []
     for pair in events:
-        if isinstance(pair, str | bytes):  # One of two characters would pass for a pair.
+        # A text of two characters would pass for a pair.
+        if isinstance(pair, str | bytes) or not (isinstance(pair, Sized) and len(pair) == 2):
             raise InvalidArgument(
                 "give each event as a pair of an id and a key, such as (id, None)"
             )

@@ -72,7 +72,7 @@ async def test_events_that_exceed_one_response_all_arrive(db):
     assert found[1::2] == [None] * 6
 
 
-@pytest.mark.parametrize("events", [["e1"], [b"e1"], "e1"])
+@pytest.mark.parametrize("events", [["e1"], [b"e1"], "e1", [("e1",)], [1]])
 def test_a_bare_id_is_not_taken_for_an_id_and_a_key(events):
     with pytest.raises(InvalidArgument, match="pair of an id and a key"):
         check_names("t", events)
