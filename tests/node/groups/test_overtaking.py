@@ -123,6 +123,14 @@ async def test_quick_workers_get_each_event_once(node, db, sent):
         assert sum(sent) == 2000
 
 
+def test_the_share_of_a_worker_that_runs_dry_grows_in_few_round_trips():
+    slots = Slots(1)
+    for round_trip in range(5):
+        slots.held = slots.room(50 * round_trip, is_idle=False) + 1
+        slots.end(slots.held, 50 * round_trip)
+    assert slots.room(250, is_idle=False) > 256
+
+
 async def test_a_worker_with_many_credits_gets_them_at_once(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(2):

@@ -23,8 +23,9 @@ from chronosdb.wire.messages.consuming import PERMITTED
 
 def start_unclaimed(slices: Sequence[Slice], now_s: float) -> bool:
     """Start events just taken unless any of them needs a claim, and return whether they start."""
-    if not (marked := [part for part in slices if part.chunk.suspicion]):
+    if len(slices) == 1 and not slices[0].chunk.suspicion:  # The usual case.
         return True
+    marked = [part for part in slices if part.chunk.suspicion]
     if not all(chunk.may_start(start, stop, now_s) for chunk, start, stop in marked):
         return False
     for chunk, start, stop in marked:

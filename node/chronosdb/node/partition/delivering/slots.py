@@ -20,6 +20,9 @@ from typing import Final
 #: slots are enforced, and otherwise.
 _ENFORCED_PERIOD_MS: Final = 50
 _PERIOD_MS: Final = 200
+#: A member that finishes all its events at once has waited for the network, and so is this many
+#: times quicker than it could show.
+_DRY_FACTOR: Final = 4
 
 
 class Slots:
@@ -92,7 +95,9 @@ class Slots:
             self._period = period
         self._ended += count
         # One ended lease says nothing of the member's speed.
-        self._ahead = max(self._ahead, self._ended + self._ended_before - 1)
+        shown = self._ended + self._ended_before - 1
+        has_run_dry = count > 1 and not self.held
+        self._ahead = max(self._ahead, _DRY_FACTOR * shown if has_run_dry else shown)
 
     def slow_down(self, returned: int) -> None:
         """Assume no more slots than the member still holds, because it has handed events back."""
