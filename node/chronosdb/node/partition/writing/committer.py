@@ -24,7 +24,6 @@ import trio
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.reader import Fired, Stored
-from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
@@ -215,8 +214,7 @@ class Committer:
             name=name,
         )
         self.stamper = Stamper(env.clock, log, state.times, created_ms)
-        delay_s = SPLIT_OPENING_S if state.hidden.is_new else 0
-        self._loader = Loader(env, state.timers, self._checkpointer, delay_s)
+        self._loader = Loader(env, state, self._checkpointer)
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )

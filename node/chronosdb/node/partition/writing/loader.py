@@ -8,21 +8,20 @@ from __future__ import annotations
 
 import trio
 
-from chronosdb.node.partition.views.timers import Timers
+from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
 
 
 class Loader:
-    """Refills one partition's timing wheel, from `delay_s` after its start on."""
+    """Refills one partition's timing wheel."""
 
-    def __init__(
-        self, env: Environment, timers: Timers, checkpointer: Checkpointer, delay_s: float = 0
-    ) -> None:
-        self._delay_s = delay_s
+    def __init__(self, env: Environment, state: PartitionState, checkpointer: Checkpointer) -> None:
         self._env = env
-        self._timers = timers
+        self._timers = state.timers
+        self._follows_split = state.hidden.is_new
         self._checkpointer = checkpointer
         self._wake = Signal()
 
@@ -37,8 +36,8 @@ class Loader:
         Raises:
             ViewsCorrupt: the timers in the key-value store cannot be read.
         """
-        if self._delay_s:
-            await trio.sleep(self._delay_s)
+        if self._follows_split:
+            await trio.sleep(SPLIT_OPENING_S)
         while True:
             while self._timers.has_capacity:
                 await self._load()
