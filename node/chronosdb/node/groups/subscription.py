@@ -226,11 +226,13 @@ class Subscription(Member):
             self._send(Reclaim(self.subscription, partition))
 
     @override
-    def stop(self, partition: int, since_ms: int, runs: Sequence[Run]) -> None:
+    def stop(self, partition: int, generation: int, runs: Sequence[Run]) -> None:
         for at in range(0, len(runs), _STOP_RUNS) if self._answers and not self.gone else ():
             self._serial += 1
             packed = encode_runs(runs[at : at + _STOP_RUNS])
-            self._send(Inquire(self.subscription, partition, self._serial, False, packed, since_ms))
+            self._send(
+                Inquire(self.subscription, partition, self._serial, False, packed, generation)
+            )
 
     @override
     def has_started(self, sent: int) -> bool:
@@ -238,11 +240,11 @@ class Subscription(Member):
 
     @override
     def ask_leases(
-        self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]
+        self, partition: int, epoch: int, generation: int, on_report: Callable[[LeaseReport], None]
     ) -> None:
         self._serial += 1
         self._lease_requests[partition] = self._serial, on_report
-        self._send(AskLeases(self.subscription, partition, self._serial, epoch, since_ms))
+        self._send(AskLeases(self.subscription, partition, self._serial, epoch, generation))
 
     def report_leases(self, partition: int, serial: int, report: LeaseReport) -> None:
         """Take the client's answer to `AskLeases`, unless it has been asked again since."""

@@ -22,11 +22,11 @@ Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
 
 
 class Lease(NamedTuple):
-    """One delivery of an event. `since_ms` is the token of its `Deliver` frame."""
+    """One delivery of an event. `generation` is the `since_ms` of its `Deliver` frame."""
 
     position: Annotated[int, Meta(ge=0, lt=2**62)]
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]
-    since_ms: Millis
+    generation: Millis
 
 
 class Serial(NamedTuple):

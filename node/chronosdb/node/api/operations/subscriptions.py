@@ -176,7 +176,7 @@ class SubscriptionOperations(BaseSession):
             final=final,
             counts=counts,
             error=error,
-            since_ms=since_ms,
+            generation=since_ms,
         )
 
     @operation(Action.CONSUME, _joined_group, m.Extend)
@@ -198,7 +198,7 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         self._group(member, partition).extend(
-            member, decode_runs(runs), attempt, extend_ms, started=started, since_ms=since_ms
+            member, decode_runs(runs), attempt, extend_ms, started=started, generation=since_ms
         )
 
     @operation(Action.CONSUME, _joined_group, m.Release)
@@ -215,7 +215,7 @@ class SubscriptionOperations(BaseSession):
         """Return delivered events to their group for immediate redelivery."""
         member = self._member(subscription)
         self._group(member, partition).requeue(
-            member, decode_runs(runs), attempt, cause=cause, since_ms=since_ms
+            member, decode_runs(runs), attempt, cause=cause, generation=since_ms
         )
 
     @operation(Action.CONSUME, _joined_group, m.Claim)

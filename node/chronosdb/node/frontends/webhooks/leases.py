@@ -131,4 +131,4 @@ class Leases:
 
 def _event(partition: int, lease: Lease) -> tuple[int, int, int]:
     """Return what all leases of one event have in common."""
-    return partition, lease.position, lease.since_ms
+    return partition, lease.position, lease.generation

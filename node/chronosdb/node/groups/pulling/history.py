@@ -18,7 +18,7 @@ class Taken(NamedTuple):
     """The leases of one frame, in the encoding of `Deliver`."""
 
     partition: int
-    since_ms: int
+    generation: int
     positions: memoryview
     attempts: memoryview
 

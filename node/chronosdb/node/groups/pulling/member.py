@@ -108,9 +108,9 @@ class PullMember:
     def _requeue_lost(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
         member = self.subscription
         led = {one.id.partition: one for one in member.partitions} if frames else {}
-        for index, since_ms, positions, attempts in frames:
+        for index, generation, positions, attempts in frames:
             group = led[index].deliveries.opened_group(self._group) if index in led else None
-            if group is not None and group.generation == since_ms:
+            if group is not None and group.generation == generation:
                 for position, attempt in zip(positions.cast("q"), attempts.cast("H"), strict=True):
                     if member.holder(index, position) == worker:
                         group.requeue_unstarted(member, [(position, position + 1)], attempt)
@@ -118,9 +118,9 @@ class PullMember:
     async def settle(self, leader: Partition, request: SettleLeases) -> LeasesLost:
         """Apply a verdict durably."""
         progress = leader.deliveries.progress(self._group)
-        since_ms = None if progress is None else leader.deliveries.generation(self._group)
-        current = [lease for lease in request.leases if lease.since_ms == since_ms]
-        lost = [lease for lease in request.leases if lease.since_ms != since_ms]
+        generation = None if progress is None else leader.deliveries.generation(self._group)
+        current = [lease for lease in request.leases if lease.generation == generation]
+        lost = [lease for lease in request.leases if lease.generation != generation]
         replies = []
         stopping = []
         if request.verdict == "ack":
@@ -152,7 +152,7 @@ class PullMember:
         runs = [(lease.position, lease.position + 1)]
         group = leader.deliveries.group(self._group)
         stage = Stage.CLAIMED if request.cooperative else Stage.STARTED
-        if group.try_resume(member, lease.position, lease.attempt, lease.since_ms, stage):
+        if group.try_resume(member, lease.position, lease.attempt, lease.generation, stage):
             member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
         holder = member.holder(request.partition, lease.position)
@@ -179,13 +179,13 @@ class PullMember:
         except LeaseLost:
             return False
         if request.claims:
-            group.claim(member, runs, lease.attempt, lease.since_ms)
+            group.claim(member, runs, lease.attempt, lease.generation)
             if not group.is_leased(lease.position):
                 return False  # It was erased or stopped, which only a started event may ignore.
         elif request.release == "unstarted":
             group.requeue_unstarted(member, runs, lease.attempt)
         elif request.release == "interrupted":
-            group.requeue(member, runs, lease.attempt, cause="interrupted", since_ms=0)
+            group.requeue(member, runs, lease.attempt, cause="interrupted", generation=0)
         done(None)
         return True
 

@@ -1,7 +1,7 @@
 """A consumer group in one partition: its members, their leases, and what ends a lease.
 
-A delivery carries its group's `generation`, which the consumer returns as `since_ms` (0 if unknown). A
-request with an outdated generation has no effect.
+A delivery carries its group's `generation`, which the consumer returns (0 if unknown). Messages call
+that field `since_ms`. A request with an outdated generation has no effect.
 """
 
 from __future__ import annotations
@@ -410,7 +410,7 @@ class Group:
         member: Member,
         runs: Iterable[Run],
         attempt: int,
-        since_ms: int,
+        generation: int,
         stage: Stage = Stage.STARTED,
     ) -> None:
         """Restore a lease from a former leader or connection, because a request refers to it.
@@ -418,16 +418,16 @@ class Group:
         A member's nack or renewal can arrive before its report of leases, and must not fail for
         that.
         """
-        if since_ms and self._is_current(since_ms):
+        if generation and self._is_current(generation):
             self.grace.resume(member, runs, attempt, stage=stage)
 
     def try_resume(
-        self, member: Member, position: int, attempt: int, since_ms: int, stage: Stage
+        self, member: Member, position: int, attempt: int, generation: int, stage: Stage
     ) -> bool:
         """Call `resume` for one event, and return whether that changed its lease."""
         run = position, position + 1
         before = self._leases(position)
-        self.resume(member, [run], attempt, since_ms, stage)
+        self.resume(member, [run], attempt, generation, stage)
         return self._leases(position) != before
 
     def _leases(self, position: int) -> list[Piece]:
@@ -499,17 +499,17 @@ class Group:
         attempt: int,
         *,
         cause: ReleaseCause,
-        since_ms: int,
+        generation: int,
     ) -> None:
         """Requeue events that a member will not finish. Leases that it has lost are ignored.
 
         `cause` decides the cost. "unstarted" keeps the attempt number, "interrupted" raises it
         without counting a failure, and "crashed" follows the rules for suspects.
         """
-        if not self._is_current(since_ms):
+        if not self._is_current(generation):
             return
         if cause != "unstarted":
-            self.resume(member, runs, attempt, since_ms)
+            self.resume(member, runs, attempt, generation)
         now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
         for run in runs:
@@ -537,9 +537,11 @@ class Group:
             self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
         self.host.wake()
 
-    def claim(self, member: Member, runs: Sequence[Run], attempt: int, since_ms: int) -> list[Run]:
+    def claim(
+        self, member: Member, runs: Sequence[Run], attempt: int, generation: int
+    ) -> list[Run]:
         """Record that a member is about to start events, and return those that it may start."""
-        if not self._is_current(since_ms):
+        if not self._is_current(generation):
             return []
         if self.stops is not None:
             stopping = self.stops.within(runs)
@@ -554,10 +556,10 @@ class Group:
         return claimed
 
     def end_permits(
-        self, member: Member, runs: Sequence[Run], since_ms: int, *, were_used: bool
+        self, member: Member, runs: Sequence[Run], generation: int, *, were_used: bool
     ) -> None:
         """Record that a member has started events under their permits, or gives those up."""
-        if self._is_current(since_ms) and isinstance(self.queue, FairQueue):
+        if self._is_current(generation) and isinstance(self.queue, FairQueue):
             now = self.host.clock.instant()
             for run in runs:
                 self.queue.end_permits(*run, member.id, now, were_used=were_used)
@@ -566,7 +568,7 @@ class Group:
         self,
         runs: Sequence[Run],
         outcome: Outcome,
-        since_ms: int = 0,
+        generation: int = 0,
         member: int | None = None,
         *,
         awaited: bool = True,
@@ -578,7 +580,7 @@ class Group:
         """
         end = self.host.committer.end_position if self.is_recovered else 0
         self.pool.note_finished(member)
-        runs = runs if self._is_current(since_ms) else ()
+        runs = runs if self._is_current(generation) else ()
         if self.pass_on is None:
             acked = self._acked(runs, end, member)
         else:
@@ -599,9 +601,9 @@ class Group:
             outcome = partial(self.pass_on, self, runs, outcome)
         return acked, self.borrowed.settle(runs, "acked", outcome) if self.borrowed else outcome
 
-    def ack_moved(self, runs: Sequence[Run], since_ms: int, outcome: Outcome) -> None:
+    def ack_moved(self, runs: Sequence[Run], generation: int, outcome: Outcome) -> None:
         """Ack events that a split has moved here, for a worker that has them from the parent."""
-        runs = runs if self._is_current(since_ms) else ()
+        runs = runs if self._is_current(generation) else ()
         fired = self.host.committer.end_position
         leases = (piece for run in runs for piece in self.queue.leases(*run))
         lent = [(start, stop) for start, stop, lease in leases if lease.member == PARENT]
@@ -664,12 +666,14 @@ class Group:
             if lease[:2] == (member_id, attempt) and lease.stage is Stage.BUFFERED
         ]
 
-    def holds(self, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int) -> bool:
+    def holds(
+        self, member: Member, leases: Iterable[tuple[int, int, int]], generation: int
+    ) -> bool:
         """Tell whether a member holds all these (start, stop, attempt) leases.
 
         If so, the leases are extended, so that none expires while a transaction is written.
         """
-        if not self._is_current(since_ms):
+        if not self._is_current(generation):
             return False
         now = self.host.clock.instant()
         deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
@@ -723,7 +727,7 @@ class Group:
         final: bool = False,
         counts: bool = True,
         error: ErrorTrace | None = None,
-        since_ms: int = 0,
+        generation: int = 0,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
 
@@ -731,11 +735,11 @@ class Group:
             LeaseLost: the member no longer holds the lease.
             Overloaded: the log is sealed for a split, so a dead letter could not be settled.
         """
-        if not self._is_current(since_ms):
+        if not self._is_current(generation):
             raise _lease_lost(position, attempt)
         if self.host.committer.is_sealed:
             raise Overloaded("the topic is being split; try again")
-        self.resume(member, [(position, position + 1)], attempt, since_ms)
+        self.resume(member, [(position, position + 1)], attempt, generation)
         now = self.host.clock.instant()
         self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
         self.pool.note_finished(member.id)
@@ -774,7 +778,7 @@ class Group:
         extend_ms: int,
         *,
         started: bool = False,
-        since_ms: int = 0,
+        generation: int = 0,
     ) -> None:
         """Give a consumer more time to ack the given events, by extending its leases on them.
 
@@ -782,11 +786,11 @@ class Group:
             LeaseLost: the member holds none of the leases, or the partition now belongs to another
                 member and no handler has `started` on the events.
         """
-        if not self._is_current(since_ms):
+        if not self._is_current(generation):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         monotonic_ms = self.host.clock.monotonic_ms()
         if started:
-            self.resume(member, runs, attempt, since_ms)
+            self.resume(member, runs, attempt, generation)
             for run in runs if self.limiter is not None else ():
                 self.queue.started(*run, member.id, attempt, monotonic_ms)
         deadline_ms = monotonic_ms + extend_ms
@@ -829,9 +833,9 @@ class Group:
             callback = outcome if first + _RETRY_ROWS >= len(rows) else ignore
             self.host.committer.submit(proposals.retry(self.name, self.saved, chunk, callback))
 
-    def _is_current(self, since_ms: int) -> bool:
+    def _is_current(self, generation: int) -> bool:
         """Tell whether a request is for the group's present deliveries. 0 always passes."""
-        return since_ms in {0, self.generation}
+        return generation in {0, self.generation}
 
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
         """Mark fired positions as acked in memory, and return the newly acked ranges.

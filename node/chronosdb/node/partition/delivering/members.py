@@ -89,7 +89,7 @@ class Member(Protocol):
         return [stage for *_, stage in held]
 
     def ask_leases(
-        self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]
+        self, partition: int, epoch: int, generation: int, on_report: Callable[[LeaseReport], None]
     ) -> None:
         """Send `AskLeases`, and pass each part of the answer to `on_report`."""
         ...
@@ -124,7 +124,7 @@ class Member(Protocol):
         """Ask for those of the member's `held` events of a partition that have not started."""
         ...
 
-    def stop(self, partition: int, since_ms: int, runs: Sequence[Run]) -> None:
+    def stop(self, partition: int, generation: int, runs: Sequence[Run]) -> None:
         """Tell the handlers of some of the member's events to stop, if they can be told."""
         ...
 
