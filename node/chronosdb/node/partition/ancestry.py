@@ -23,7 +23,7 @@ class Ancestry(NamedTuple):
         """Tell whether a partition began with a copy of another's log."""
         return bool(self.splits) and partition >= self.splits[0].partitions
 
-    def fork_lsn(self, partition: int) -> int:
+    def copied_lsn(self, partition: int) -> int:
         """Return where the log that a partition began with ended at the last split; 0 without one."""
         return self.splits[-1].lsns[partition % self.splits[-1].partitions] if self.splits else 0
 

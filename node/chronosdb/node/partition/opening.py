@@ -186,14 +186,14 @@ class OpenPartition:
             return []
         split = ancestry.splits[-1]
         parent = replace(self.identity, partition=self.identity.partition % split.partitions)
-        fork_lsn = ancestry.fork_lsn(self.identity.partition)
-        if log.start_lsn > fork_lsn:  # Only a partition that has served applies retention.
+        copied_lsn = ancestry.copied_lsn(self.identity.partition)
+        if log.start_lsn > copied_lsn:  # Only a partition that has served applies retention.
             return []
         division = self.divisions.get((parent.log_id, ancestry.partitions))
-        if division is None or division.end_lsn != fork_lsn:
+        if division is None or division.end_lsn != copied_lsn:
             counts = split.partitions, ancestry.partitions
             division = Division(parent.partition, *counts, log.start_offset)
-            division.scan(log, fork_lsn)
+            division.scan(log, copied_lsn)
         max_bytes = min(_HIDE_BYTES, max_batch_bytes(self.log_options, "") // 2)
         hidden = division.hidden_in(self.identity.partition)
         return hide(hidden, max_bytes, log.last_ts_ms, replica.state.epoch)

@@ -1,4 +1,4 @@
-"""Brings a partition to a standstill, so that a split can fork its log (guarantee I33).
+"""Brings a partition to a standstill, so that a split can copy its log (guarantee I33).
 
 The partition delivers nothing more, logs which events are running, and then stops writing, which is
 called *sealing* it. The running events become loans (`views/loans.py`). Only leases that the next

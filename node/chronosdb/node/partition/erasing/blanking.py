@@ -195,11 +195,11 @@ def tail_changes(
 
 
 def hidden_changes(
-    log: Log, segment: SegmentInfo, offsets: PendingSet, visible: Visible, fork_lsn: int
+    log: Log, segment: SegmentInfo, offsets: PendingSet, visible: Visible, copied_lsn: int
 ) -> Iterator[Change]:
     """Yield the changes that blank the hidden events at `offsets`, and the texts of their failures.
 
-    The outbox's publishes from before `fork_lsn` are blanked too. A log is forked only once all of
+    The outbox's publishes from before `copied_lsn` are blanked too. A log is copied only once all of
     them have been relayed.
     """
 
@@ -210,7 +210,7 @@ def hidden_changes(
         return squeezed(batch, is_hidden) if is_hidden.any() else bytes(batch.blob)
 
     def blanked(part: Record, lsn: int) -> bytes | None:
-        if part.kind == Kind.ENQUEUE and lsn < fork_lsn:
+        if part.kind == Kind.ENQUEUE and lsn < copied_lsn:
             numbered = relay_records.read_enqueue(part)
             return msgspec.msgpack.encode([without_publishes(one) for _, one in numbered])
         if part.kind == Kind.FAILURE:

@@ -92,9 +92,9 @@ class CopyRemover:
     def _next_segment(self) -> SegmentInfo | None:
         """Return the oldest segment from before the last split that was not cleaned since."""
         ancestry = self._ancestry()
-        fork_lsn = ancestry.fork_lsn(self._identity.partition)
+        copied_lsn = ancestry.copied_lsn(self._identity.partition)
         log = self._log
-        copied = (one for one in log.segments() if one.start.lsn < min(fork_lsn, one.end.lsn))
+        copied = (one for one in log.segments() if one.start.lsn < min(copied_lsn, one.end.lsn))
         left = (one for one in copied if log.packed_with(one.start.lsn) != ancestry.partitions)
         return next(left, None)
 
@@ -132,8 +132,8 @@ class CopyRemover:
         hidden = self._state.hidden
         async with self._lock:
             tag = hidden.partitions
-            fork_lsn = self._ancestry().fork_lsn(self._identity.partition)
-            wanted = hidden.offsets, hidden.visible, fork_lsn
+            copied_lsn = self._ancestry().copied_lsn(self._identity.partition)
+            wanted = hidden.offsets, hidden.visible, copied_lsn
             copy = await self._run(lambda: log.copy_segment(base_lsn, tag=tag))
         try:
             await self._run_paced(copy.build(hidden_changes(log, copy.segment, *wanted)))
