@@ -231,46 +231,58 @@ class Dispatcher:
         leases from the former leader, a grace period begins. If the group is already open in this
         mode, only its retry policy is updated.
         """
-        group = self._groups.get(name)
-        if group is None or group.mode != mode:
-            if group is not None:
-                group.close()
-            saved = self._state.groups[name]
-            queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
-            now_ms = self._env.clock.now_ms()
-            # The retries may have been saved while a clock was ahead.
-            if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
-                queue.set_retries_back(peak_ms - now_ms, now_ms)
-            # A bound method takes a third of the memory of a `partial`.
-            host = self._host._replace(wake=MethodType(self._wake_group, name))
-            if isinstance(queue, FairQueue):
-                queue.wake = host.wake
-            group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
-            group.is_recovered = self._recovered.get(name) is saved
-            group.generation = self.generation(name)
-            group.reset_ms = self._fork.reset_ms(saved.since_ms)
-            group.grace_rules = self.grace_rules
-            group.led_ms = self._note_leading()
-            self._recover_leases(group)
-            self._groups[name] = group
-            self._active.pop(name, None)
-            # Skip the events that retention has deleted here. Each replica deletes on its own, so
-            # the previous leader may still have had them.
-            if saved.cursor.low < (first := self._state.first_position):
-                group.skip([(0, first)], SettleReason.PURGED)
-            group.pass_hidden()
-            if saved.stopping:
-                group.stop(saved.stopping)
-                group.settle_stopped()
-            self.on_open(group)
-        else:
-            group.set_policy(policy)
+        if (former := self._groups.get(name)) is not None:
+            if former.mode == mode:
+                former.set_policy(policy)
+                return
+            former.close()
+        group = self._build_group(name, policy, mode)
+        saved = group.saved
+        self._recover_leases(group)
+        self._groups[name] = group
+        self._active.pop(name, None)
+        # Skip the events that retention has deleted here. Each replica deletes on its own, so the
+        # previous leader may still have had them.
+        if saved.cursor.low < (first := self._state.first_position):
+            group.skip([(0, first)], SettleReason.PURGED)
+        group.pass_hidden()
+        if saved.stopping:
+            group.stop(saved.stopping)
+            group.settle_stopped()
+        self.on_open(group)
+
+    def _build_group(self, name: str, policy: RetryPolicy, mode: str) -> Group:
+        """Return a group with the queue that its saved cursor and retries describe."""
+        saved = self._state.groups[name]
+        queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
+        now_ms = self._env.clock.now_ms()
+        # The retries may have been saved while a clock was ahead.
+        if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
+            queue.set_retries_back(peak_ms - now_ms, now_ms)
+        # A bound method takes a third of the memory of a `partial`.
+        host = self._host._replace(wake=MethodType(self._wake_group, name))
+        if isinstance(queue, FairQueue):
+            queue.wake = host.wake
+        return Group(
+            host=host,
+            name=name,
+            saved=saved,
+            queue=queue,
+            reader=self._reader(queue, host),
+            policy=policy,
+            mode=mode,
+            generation=self.generation(name),
+            reset_ms=self._fork.reset_ms(saved.since_ms),
+            is_recovered=self._recovered.get(name) is saved,
+            pass_on=self.pass_on,
+            grace_rules=self.grace_rules,
+            led_ms=self._note_leading(),
+        )
 
     def _recover_leases(self, group: Group) -> None:
         """Prepare a new group for the leases of a former leader, and for those of a split."""
         saved = group.saved
         loans = saved.loans
-        group.pass_on = self.pass_on
         if loans is not None and loans.parent == self._partition and loans.borrowed:
             group.borrowed = Borrowed(group.host, group.name, saved)
             group.queue.borrowed = group.borrowed.leases

@@ -75,7 +75,7 @@ _CRASHED: Final = "the consumer crashed or lost its connection while handling on
 PassOn: TypeAlias = Callable[["Group", Sequence[Run], Outcome, ChronosError | None], None]
 
 
-@dataclass(slots=True, weakref_slot=True)
+@dataclass(slots=True, weakref_slot=True, kw_only=True)
 class Group:
     """The delivery state of one group, from its creation or last reset on."""
 
@@ -88,11 +88,11 @@ class Group:
     #: The topic's retry policy, and the group's settings that override it in `queue.policy`.
     policy: RetryPolicy
     settings: Mapping[str, int] = field(default_factory=dict)
-    mode: str = "shared"
+    mode: str
     #: See `Dispatcher.generation`.
-    generation: int = 0
+    generation: int
     #: The time that consumers are given as `since_ms`, or 0 if the generation is that time.
-    reset_ms: int = 0
+    reset_ms: int
     #: None unless the group is paused or limited.
     gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
@@ -110,7 +110,7 @@ class Group:
     #: Below this position, the gaps that compaction has left are already settled.
     gapless: int = 0
     #: Whether its members may hold deliveries from an earlier leader.
-    is_recovered: bool = False
+    is_recovered: bool
     #: How many small batches had events to skip since the last sweep, and whether a sweep is
     #: running; see `Sender._pass_over`.
     passed: int = 0
@@ -129,11 +129,11 @@ class Group:
     stops: Stops | None = None
     #: None unless the partition has been split. It then takes the result of an ack that has come
     #: without a lease, and passes that ack to the partitions which may have its events now.
-    pass_on: PassOn | None = None
+    pass_on: PassOn | None
     #: The arguments for creating `grace`. That is done on first use, so an idle group saves the
     #: memory.
-    grace_rules: GraceRules = field(init=False)
-    led_ms: int = 0
+    grace_rules: GraceRules
+    led_ms: int
     _grace: Grace | None = None
 
     @property
