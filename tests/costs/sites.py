@@ -91,9 +91,11 @@ class Site:
         self.jobs.echo.enqueue()
         for topic in (QUIET, f"{T}.dlq"):
             self.admin.create_topic(topic, self.shape.partitions)
-        half = self.shape.backlog // 2
+        # The ids decide how many events a partition has, and so how many partitions a page spans.
         for due_ms in (None, FAR_MS):
-            self.admin.publish_many(T, [Event(payload=b"", schedule_ts=due_ms)] * half)
+            ids = (f"backlog {due_ms} {number}" for number in range(self.shape.backlog // 2))
+            events = [Event(payload=b"", message_id=one, schedule_ts=due_ms) for one in ids]
+            self.admin.publish_many(T, events)
 
     def name(self):
         return f"n{next(self._numbers)}"
