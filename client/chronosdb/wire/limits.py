@@ -33,6 +33,9 @@ MAX_ACCOUNT_NAME_CHARS: Final = 128
 MAX_ACCOUNT_BYTES: Final = 24 * 1024
 MAX_PARTITIONS_PER_TOPIC: Final = 1024
 MAX_CREDITS: Final = 1_000_000
+#: The most credits beyond its slots that a worker has by default. A node takes more as a request for
+#: a full buffer from the start.
+WORKER_BUFFER: Final = 256
 #: Length of the name that identifies a group member across nodes.
 MAX_MEMBER_CHARS: Final = 128
 #: Rows in one page of pending events.

@@ -31,6 +31,7 @@ from chronosdb.common.controls import check_control
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
+from chronosdb.wire.limits import WORKER_BUFFER
 
 F = TypeVar("F", bound=Callable[..., object])
 M = TypeVar("M", bound=Middleware)
@@ -38,8 +39,6 @@ M = TypeVar("M", bound=Middleware)
 _MAX_CONCURRENCY: Final = 10_000
 #: The limit of timeouts and grace periods.
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
-#: The default number of events that are buffered besides those being handled.
-_PREFETCH: Final = 256
 #: The prefetch of a fair group. It is small, because an old node may send more events than can
 #: start soon.
 _FAIR_PREFETCH: Final = 8
@@ -154,7 +153,7 @@ class Worker:
         check_buffer_bytes(buffer_bytes)
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
-        prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
+        prefetch = min(WORKER_BUFFER, math.ceil(rate or WORKER_BUFFER))
         # A new key's events wait behind the whole buffer, so keep the buffer small.
         if mode == "fair":
             prefetch = min(prefetch, max(concurrency, _FAIR_PREFETCH))

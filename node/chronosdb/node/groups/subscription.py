@@ -19,7 +19,7 @@ from chronosdb.node.partition.views.roster import LEGACY, entry_of
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import Run, RunSet
-from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
+from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS, WORKER_BUFFER
 from chronosdb.wire.messages import (
     AskLeases,
     Closing,
@@ -38,8 +38,6 @@ _INQUIRY_S: Final = 0.5
 _SMALL_FRAME_BYTES: Final = 32 * 1024
 #: The slots that a worker is taken to have at first, if its library is too old to declare them.
 _ASSUMED_SLOTS: Final = 8
-#: The most credits beyond its slots that a worker has by default.
-_DEFAULT_BUFFER: Final = 256
 #: The ranges of events that one message stops.
 _STOP_RUNS: Final = 1024
 
@@ -307,5 +305,5 @@ def _slots(request: Subscribe) -> Slots | None:
         return Slots(_ASSUMED_SLOTS, ahead=MAX_CREDITS)
     if not request.slots:
         return None
-    is_large = request.credits > request.slots + _DEFAULT_BUFFER and not request.reserves
+    is_large = request.credits > request.slots + WORKER_BUFFER and not request.reserves
     return Slots(request.slots, ahead=request.credits if is_large else 0)
