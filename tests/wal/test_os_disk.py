@@ -226,3 +226,11 @@ def test_only_an_empty_directory_is_removed(disk, tmp_path):
     disk.unlink(f"{directory}/f")
     disk.rmdir(directory)
     assert not disk.exists(directory)
+
+
+@pytest.mark.parametrize("below", ["", "/a/b"])
+def test_a_file_in_the_way_of_a_directory_is_named(disk, tmp_path, below):
+    (file := tmp_path / "x").touch()
+    with pytest.raises(NotADirectoryError, match="choose another directory") as refused:
+        disk.mkdir(f"{file}{below}")
+    assert refused.value.filename == str(file)

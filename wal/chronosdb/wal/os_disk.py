@@ -142,6 +142,9 @@ class OsDisk:
         """Create missing directories outermost first, syncing each before the next."""
         chain = [Path(path), *Path(path).parents]
         missing = [directory for directory in chain if not directory.exists()]
+        if not (existing := chain[len(missing)]).is_dir():
+            problem = "a file has the name of a directory; move it, or choose another directory"
+            raise NotADirectoryError(errno.ENOTDIR, problem, str(existing))
         for directory in reversed(missing):
             with suppress(FileExistsError):
                 directory.mkdir(mode=0o700)
