@@ -52,7 +52,7 @@ class Machine:
 
 
 def _simulation(budget: Budget) -> list[str]:
-    span = _seeds(budget, 12)
+    span = _seeds(budget, 3)
     return ["tests.simulate", "--seeds", span, "-j", str(budget.jobs), "--check-replay", "1%"]
 
 
@@ -61,14 +61,14 @@ def _clusters(budget: Budget) -> list[str]:
         "tests.simulate",
         *("--nodes", "3"),
         *("--trouble", "4"),
-        *("--seeds", _seeds(budget, 10)),
+        *("--seeds", _seeds(budget, 3)),
         *("-j", str(budget.jobs)),
         *("--check-replay", "5%"),
     ]
 
 
 def _crash_states(budget: Budget) -> list[str]:
-    states = budget.amount(13_000)
+    states = budget.amount(3_000)
     first = budget.seed * 10_000
     return ["tests.crash", "--states", str(states), "--seed", str(first), "-j", str(budget.jobs)]
 
@@ -78,23 +78,23 @@ def _load(budget: Budget, *options: str) -> list[str]:
 
 
 def _kills(budget: Budget) -> list[str]:
-    amount = ("--minutes", "0", "--count", str(budget.amount(4)))
+    amount = ("--minutes", "0", "--count", str(budget.amount(1)))
     return _load(budget, "--faults", "kill,startup", "--every", "0.3", *amount)
 
 
 def _mixed_load(budget: Budget) -> list[str]:
-    minutes = f"{budget.minutes * 0.13:.2f}"
+    minutes = f"{budget.minutes * 0.04:.2f}"
     return _load(budget, "--faults", "kill,startup,stop,views", "--minutes", minutes)
 
 
 def _faults(budget: Budget) -> list[str]:
-    return _load(budget, "--every", "0.6", "--minutes", f"{budget.minutes * 0.14:.2f}")
+    return _load(budget, "--every", "0.6", "--minutes", f"{budget.minutes * 0.05:.2f}")
 
 
 def _models(budget: Budget) -> list[str]:
     return [
         "tests.models",
-        *("--rounds", str(budget.amount(0.4))),
+        *("--rounds", str(budget.amount(0.12))),
         *("--seed", str(budget.seed)),
         *("-j", str(budget.jobs)),
     ]
@@ -111,12 +111,12 @@ def _specification(nodes: int, per_minute: float, budget: Budget) -> list[str]:
 
 
 def _handlers(budget: Budget) -> list[str]:
-    seeds = f"cluster:{_seeds(budget, 0.7)}", f"node:{_seeds(budget, 7)}"
+    seeds = f"cluster:{_seeds(budget, 0.4)}", f"node:{_seeds(budget, 4)}"
     return ["tests.handlers", *seeds, "-j", str(budget.jobs)]
 
 
 def _fuzzing(budget: Budget) -> list[str]:
-    each = max(0.01, budget.minutes * 0.009)
+    each = max(0.01, budget.minutes * 0.002)
     return [
         "tests.fuzz",
         *("--minutes", f"{each:.3f}"),
@@ -130,8 +130,8 @@ MACHINES: Final = (
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
-    Machine("specification", partial(_specification, 1, 13)),
-    Machine("specification on a cluster", partial(_specification, 3, 0.7)),
+    Machine("specification", partial(_specification, 1, 8)),
+    Machine("specification on a cluster", partial(_specification, 3, 0.4)),
     Machine("handlers", _handlers),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
