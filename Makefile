@@ -15,7 +15,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -46,13 +46,16 @@ demo: $(RUNS) ## run a node, fire events, kill -9 it and check the guarantees; t
 cluster: $(RUNS) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
 
-test: $(READY) ## run all tests except the soak tests (under 10 minutes on two cores)
-	$(PYTEST) -m "not soak"
+test: $(READY) ## run all tests except the long ones and the soak tests (under 10 minutes on two cores)
+	$(PYTEST) -m "not long and not soak"
 
 test-fast: $(READY) ## run the tests that take under a second each
-	$(BIN)/pytest -q -m "not slow and not soak"
+	$(BIN)/pytest -q -m "not slow and not long and not soak"
 
-soak: $(NEIGHBOURS)/.ready ## run the long tests and extra seeds that `make test` skips (30 minutes), or share K of N: make soak SHARE="0 3"
+test-long: $(READY) ## run the tests of several seconds that `make test` skips (4 minutes)
+	$(PYTEST) -m "long and not soak"
+
+soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (50 minutes), or share K of N: make soak SHARE="0 6"
 	$(PYTEST) -m soak -p tests.compat.selection --share $(or $(SHARE),0 1)
 
 check: $(READY) ## check formatting, lint, types and import layers

@@ -32,6 +32,7 @@ def test_case_names_are_unique_within_a_piece() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     path = tmp_path / "found.json"
     options = ["--events", "1000", "--batch", "100", "--callers", "1", "--runs", "1"]

@@ -116,6 +116,7 @@ def test_chronosdb_is_the_baseline_of_every_workload(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_bare_connection_publishes_to_a_real_node():
     with Lab() as lab, lab.node() as node:
         anyio.run(make_topic, node.address, Load("t", 1, None))

@@ -51,6 +51,7 @@ def test_a_case_without_runs_is_not_drawn() -> None:
     assert list(only(failed).lines) == ["us"]
 
 
+@pytest.mark.long
 def test_plot_files_are_reproducible(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     record = Record([table("publish 1", ("us", {"events/s": 1.0}))])

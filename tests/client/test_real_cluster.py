@@ -180,6 +180,7 @@ async def test_client_leaves_a_partitioned_leader(clock: MockClock) -> None:
             nodes.hosts.heal()
 
 
+@pytest.mark.long
 async def test_client_with_two_connections_leaves_a_partitioned_leader(clock: MockClock) -> None:
     """Restarting the other nodes moves the default connection to that leader."""
     async with cluster(clock) as nodes, nodes.library() as db:
@@ -224,6 +225,7 @@ async def test_following_replay_leaves_a_partitioned_leader(clock: MockClock) ->
             nodes.hosts.heal()
 
 
+@pytest.mark.long
 async def test_an_ack_from_before_a_reset_does_not_count_at_the_next_leader(
     clock: MockClock,
 ) -> None:

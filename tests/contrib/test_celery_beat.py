@@ -84,6 +84,7 @@ def sent(db, name, times_ms):
     return [event.message_id for event in db.replay(f"{name}.celery")] == wanted
 
 
+@pytest.mark.long
 def test_schedulers_that_started_at_different_times_send_each_occurrence_once(
     db, name, beats, start_ms
 ):

@@ -236,6 +236,7 @@ def test_a_retry_that_is_the_first_send_of_its_process_outlasts_an_outage(tmp_pa
             until(lambda: "attempt 2" in site.labels())
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("db")
 @pytest.mark.parametrize("countdown", soak_after(1, [30 * 86_400, 7]))
 def test_the_retry_of_a_revoked_task_stays_revoked(server, name, tmp_path, monkeypatch, countdown):

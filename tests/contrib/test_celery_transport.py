@@ -441,6 +441,7 @@ def test_a_longer_retry_policy_extends_a_send_through_an_outage(tmp_path):
             assert len(list(db.replay("jobs"))) == 1
 
 
+@pytest.mark.long
 def test_a_producer_that_may_not_create_topics_can_use_every_priority(tmp_path):
     (tmp_path / "token").write_text(token := "the-token-of-the-administrator")
     with (

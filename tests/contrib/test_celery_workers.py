@@ -64,6 +64,7 @@ def site(server, name, tmp_path):
         yield site
 
 
+@pytest.mark.long
 def test_a_countdown_waits_in_the_database_under_the_tasks_id(shop, db):
     due = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=0.5)
     far = shop.send("record", "far", countdown=30 * 86400)
@@ -101,6 +102,7 @@ def test_topic_exchanges_and_broadcasts(shop):
     assert result_of(shop.send("record", "all", queue="everybody", countdown=0.1)) == "all"
 
 
+@pytest.mark.long
 def test_a_task_that_kills_its_process_is_requeued(shop):
     assert result_of(shop.send("fatal")) == "second try"
 
@@ -150,6 +152,7 @@ def test_events_reach_a_monitor(shop):
     assert types == ["task-received", "task-started", "task-succeeded"]
 
 
+@pytest.mark.long
 def test_beat_sends_its_tasks(shop):
     with shop.command("beat"):
         until(lambda: len(shop.times("tick")) >= 3)
@@ -274,6 +277,7 @@ def test_a_worker_that_has_just_missed_a_batch_of_revocations_reads_its_notes(si
         channel.broker.watch.remove(refreshed.set)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])
 def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp_path, pool):
     site = Site(f"chronos://{server}/{name}", tmp_path, result_backend="rpc://")

@@ -248,6 +248,7 @@ def test_a_task_that_no_worker_has_ends_as_a_dead_letter(jobs, bare, db):
     assert "No module named 'newer'" in letter.reason
 
 
+@pytest.mark.long
 def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site, tmp_path):
     result = jobs.hold.enqueue(str(tmp_path))
     with site.worker():
@@ -275,6 +276,7 @@ def test_a_second_signal_returns_the_running_task(jobs, site, db):
     assert outcome.failures == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", ["2", soak("1")])
 async def test_a_task_that_outlives_its_node_runs_once(jobs, bare, tmp_path, concurrency):
     async with NodeProcess(tmp_path / "data", tmp_path / "log", ("--http", "off")) as node:
@@ -384,6 +386,7 @@ def test_on_commit_enqueues_only_what_commits(jobs, bare, db):
     assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("vendor", ["postgresql", soak("sqlite")])
 def test_the_worker_relays_the_outbox(jobs, bare, db, vendor, request):
     database = None
@@ -471,6 +474,7 @@ def test_a_bad_option_is_explained(options, text):
         import_module("chronosdb.contrib.django").ChronosBackend("default", {"OPTIONS": options})
 
 
+@pytest.mark.long
 def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
     with bare.configured(max_attempts=3, backoff=0.2) as site, site.worker() as worker:
         healed = jobs.flaky.enqueue(2)
@@ -624,6 +628,7 @@ def test_back_ends_that_share_a_table_but_not_a_server_are_warned_of(bare):
             assert [one.id for one in site.backend.check()] == ["chronosdb.W002"]
 
 
+@pytest.mark.long
 def test_a_node_with_a_long_dedup_window_takes_the_topics(jobs, bare, tmp_path):
     with running_node(tmp_path / "node", "--dedup-window", "30d", "--retention", "30d") as address:
         bare.server = address

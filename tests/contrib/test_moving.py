@@ -127,6 +127,7 @@ MOVED_OUT = [
 ]
 
 
+@pytest.mark.long
 @needs_redis
 def test_delayed_tasks_move_out_with_their_due_times_unless_revoked(leaving, name, tmp_path):
     redis, db, environment = leaving

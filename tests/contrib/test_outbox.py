@@ -83,6 +83,7 @@ def payloads(db, topic: str, count: int = 0) -> list[str]:
             return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["driver", "connection", "session"])
 def test_only_committed_rows_become_events(db, dsn, table, name, kind):
     with ExitStack() as stack:
@@ -186,6 +187,7 @@ def test_retry_leaves_a_row_that_the_stamped_batch_cancels(db, dsn, table, name)
     assert db.count_pending(topic) == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dsn", ["sqlite", soak("postgresql")], indirect=True)
 def test_a_full_topic_holds_up_only_its_own_rows(server, db, dsn, table, name):
     db.create_topic(full := f"{name}-full", max_pending=1)
@@ -374,6 +376,7 @@ async def test_the_relay_waits_out_both_databases_and_reports(postgresql, tmp_pa
     assert [row["topic"] for row in status["parked_rows"]] == ["typo"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kills", [2, soak(50)])
 @pytest.mark.parametrize("dsn", ["postgresql"], indirect=True)
 async def test_each_committed_row_is_one_event_through_kills(

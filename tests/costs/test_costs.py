@@ -22,6 +22,7 @@ def operation(row):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="the meter reads /proc")
 @pytest.mark.parametrize("shape", SHAPES)
 def test_each_call_has_its_recorded_cost(shape):

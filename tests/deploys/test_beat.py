@@ -200,6 +200,7 @@ class Site:
 
 
 @pytest.mark.parametrize("seed", seeds(8))
+@pytest.mark.long
 def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
     rng = Random(seed)
     sends = 0

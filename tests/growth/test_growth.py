@@ -7,7 +7,9 @@ from tests.growth.table import ROWS
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [10, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "share", [pytest.param(10, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
+)
 @pytest.mark.parametrize("name", ROWS)
 def test_the_cost_of_an_item_does_not_grow_with_their_number(name, share):
     found = growth(name, ROWS[name][1] // share // 10 * 10)

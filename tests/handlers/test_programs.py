@@ -23,17 +23,19 @@ def new_faults(program):
     return [one for one in trial(program)[1] if not known_as(one)]
 
 
-@pytest.mark.parametrize("seed", soak_after(6, range(1, 21)))
+@pytest.mark.parametrize("seed", soak_after(3, range(1, 21)))
 def test_a_node_keeps_the_rules(seed):
     assert new_faults(generate("node", seed)) == []
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, soak(2)])
 def test_a_cluster_keeps_the_rules(seed):
     assert new_faults(generate("cluster", seed)) == []
 
 
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_history():
     first, second = (trial(generate("node", 9))[0] for _ in range(2))
     assert [(one.job, one.start_s) for one in first.calls] == [
@@ -96,6 +98,7 @@ def test_a_stopped_job_keeps_its_key_until_its_handler_has_ended(kind):
     check("keyed", steps, [Consumer(kind)] * 2)
 
 
+@pytest.mark.long
 def test_a_program_shrinks_to_the_step_that_breaks_a_rule():
     cause = "pause", 7, 1  # There is no such group.
     steps = [*publish(jobs("a", 2)), ("audit",), cause, ("wait", 1), ("update_topic",)]

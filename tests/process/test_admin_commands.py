@@ -46,6 +46,7 @@ async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
     assert [path.name for path in (node.data_dir / "partitions").iterdir()] == ["2-0"]
 
 
+@pytest.mark.long
 async def test_a_group_is_created_limited_and_paused(start_node: StartNode) -> None:
     node = await start_node()
     async with connect(node.address) as db:

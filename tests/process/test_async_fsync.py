@@ -26,6 +26,7 @@ async def publish_some(db, acked):
         acked.append(await db.publish(TOPIC, b"x", after=3600))
 
 
+@pytest.mark.long
 async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults):
     node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
     acked = []
@@ -40,6 +41,7 @@ async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults)
     assert len(acked) == 30
 
 
+@pytest.mark.long
 async def test_a_failed_fsync_ends_the_node_without_a_retry(start_node, faults):
     """A plain fsync would succeed here, as it can on a real disk that has lost the data."""
     node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
@@ -55,6 +57,7 @@ async def test_a_failed_fsync_ends_the_node_without_a_retry(start_node, faults):
     assert "Traceback" not in node.log_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["io_setup", "io_submit", "io_getevents"])
 async def test_a_forbidden_call_is_logged_once_and_a_thread_takes_over(start_node, faults, call):
     faults.fail("node", call, errno.EPERM)
@@ -64,6 +67,7 @@ async def test_a_forbidden_call_is_logged_once_and_a_thread_takes_over(start_nod
     assert node.log_text().count(f"{WARNING} ({call}: Operation not permitted)") == 1
 
 
+@pytest.mark.long
 async def test_without_the_setting_a_node_answers_while_writes_block(start_node, faults):
     """They do on a frozen file system."""
     node = await start_node(wrapper=faults.wrapper("node"))

@@ -81,6 +81,7 @@ def check_metrics(address, token):
     return pages
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 async def test_users_survive_a_restore_and_no_token_leaks(tmp_path, capsys, monkeypatch, workers):
     (tmp_path / "admin.token").write_text(f"{ADMIN}\n")

@@ -16,6 +16,7 @@ from tests.process.harness import chronos, client, free_port
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: Path) -> None:
     """Create a topic, publish from each input, consume, get an event and inspect the log."""
     node = await start_node()

@@ -149,6 +149,7 @@ def fail_events(db, topic, reasons):
             time.sleep(0.05)
 
 
+@pytest.mark.long
 def test_log_in_then_find_reschedule_and_cancel_an_event(page, site):
     site.db.create_topic("orders", partitions=3)
     site.db.publish("orders", "hi", message_id="a/1", key="ann", after=600)
@@ -169,6 +170,7 @@ def test_log_in_then_find_reschedule_and_cancel_an_event(page, site):
     assert ADMIN_TOKEN not in page.evaluate("JSON.stringify([sessionStorage, localStorage])")
 
 
+@pytest.mark.long
 def test_undo_a_bulk_cancel(page, site):
     site.db.create_topic("undone", partitions=3)
     for name in ("meant", "a", "b"):
@@ -183,6 +185,7 @@ def test_undo_a_bulk_cancel(page, site):
     assert site.db.count_pending("undone") == 3
 
 
+@pytest.mark.long
 def test_retry_the_dead_letters_of_one_cause(page, site):
     site.db.create_topic("mail")
     fail_events(site.db, "mail", ["OSError: ann", "bounced", "OSError: bob"])
@@ -194,6 +197,7 @@ def test_retry_the_dead_letters_of_one_cause(page, site):
     act(page, "Purge all", "Purge 1 dead letter?", "No dead letters")
 
 
+@pytest.mark.long
 def test_from_a_failure_to_its_traceback_then_pause_retry_and_resume(page, site):
     db = site.db
     db.create_topic("letters", backoff_ms=HOUR_MS, backoff_max_ms=HOUR_MS)
@@ -248,6 +252,7 @@ def test_the_list_tells_failing_groups_from_a_healthy_one(page, site):
     see(page, "Newest first of g")
 
 
+@pytest.mark.long
 def test_the_timeline_and_a_story_show_a_paused_group(page, site):
     site.db.create_topic("held")
     site.db.create_group("held", "g")
@@ -543,6 +548,7 @@ def test_create_a_fair_group_limit_it_and_withdraw_its_event(page, site):
     act(page, "Stop retries", "Stop 1 event?", "It was withdrawn")
 
 
+@pytest.mark.long
 def test_a_group_and_a_story_show_the_wait_for_a_keys_limit(page, site):
     site.db.create_topic("quotas")
     site.db.create_group("quotas", "g", mode="fair")
@@ -655,6 +661,7 @@ def test_the_cluster_has_a_row_for_each_machine(page, site):
     assert cells[-1] == "4"
 
 
+@pytest.mark.long
 def test_see_the_running_jobs_and_stop_one(page, site):
     site.db.create_topic("exports")
     for name in (MARKUP, "second", "buffered"):

@@ -34,6 +34,7 @@ def left_behind(directory: Path) -> list[Path]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_the_demo_shows_a_shop_and_leads_its_report_with_the_verdict() -> None:
     ended = await chronos("demo", "--seconds", "3", "--limit", "300")
     assert ended.code == 0, ended

@@ -175,6 +175,7 @@ def test_the_unit_is_hardened():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_node_reports_its_state_to_systemd(tmp_path):
     name = f"chronos-notify-{os.getpid()}"
     env = os.environ | {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": "200000"}

@@ -41,6 +41,7 @@ async def publish_until_refused(db: Client, tally: Ledger, size: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path: Path) -> None:
     """Events still fire and can be acked, and publishing resumes once space is freed."""
     with small_disk(tmp_path / "disk", 16 * MIB) as disk:
@@ -73,6 +74,7 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     """The node exits with 1, and every publish that it acknowledged survives."""
     strace = shutil.which("strace")

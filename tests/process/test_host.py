@@ -39,6 +39,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.long
 async def test_check_metrics_and_alerts_agree_on_a_full_disk(start_node, tmp_path):
     if shutil.disk_usage(tmp_path).free > 2**40:
         pytest.skip("more space is free than can be reserved")
@@ -51,6 +52,7 @@ async def test_check_metrics_and_alerts_agree_on_a_full_disk(start_node, tmp_pat
     assert reported == alerting(page) == {"disk_full": "critical"}
 
 
+@pytest.mark.long
 async def test_idle_connections_leave_descriptors_for_logs_and_monitoring(start_node):
     http = f"127.0.0.1:{free_port()}"
     node = await start_node("--http", http, "--handshake-timeout", "1m")
@@ -83,6 +85,7 @@ async def test_a_node_advertises_its_name_not_the_address_behind_it(start_node):
     assert node.address == listen
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", [process._COMMAND, node_process._NODE], ids=["worker", "demo"])
 def test_child_processes_import_nothing_from_the_working_directory(command, tmp_path):
     (tmp_path / "queue.py").write_text("raise SystemExit('shadowed')")
@@ -90,6 +93,7 @@ def test_child_processes_import_nothing_from_the_working_directory(command, tmp_
     assert done.stderr == b""
 
 
+@pytest.mark.long
 def test_the_ipv6_wildcard_accepts_both_ip_versions_on_every_port():
     isolated = ["unshare", "-Urn", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
     if not shutil.which("unshare") or subprocess.call([*isolated, "true"]):

@@ -46,6 +46,7 @@ async def run(*command, **options):
     return done.stdout.decode()
 
 
+@pytest.mark.long
 @needs(shutil.which("curl"), "curl is not installed")
 async def test_the_shell_examples_combine(tmp_path):
     script = block("README.md", "sh", "curl -X PUT") + block("docs/http.md", "sh", "api()")

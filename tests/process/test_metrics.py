@@ -121,6 +121,7 @@ async def test_metrics_match_the_workload_and_the_documentation(start_node: Star
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_fsync_counts_survive_topic_deletion(start_node: StartNode) -> None:
     """A lower count would look like a restart to the slow-fsync alert."""
     address = f"127.0.0.1:{free_port()}"

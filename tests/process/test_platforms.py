@@ -31,6 +31,7 @@ async def test_the_demo_keeps_its_guarantees_without_linux():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("like_macos")
 async def test_without_linux_a_node_serves_metrics_and_says_what_it_lacks(tmp_path):
     http = f"127.0.0.1:{free_port()}"
@@ -59,6 +60,7 @@ def test_without_linux_a_worker_process_ends_when_its_supervisors_pipe_closes():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_without_plyvel_a_node_says_what_to_install(tmp_path, monkeypatch):
     for name in ("plyvel", "plyvel_next"):
         (tmp_path / f"{name}.py").write_text("raise ModuleNotFoundError")

@@ -34,6 +34,7 @@ def assert_kept(tally: Ledger) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
     start_node: StartNode,
 ) -> None:
@@ -51,6 +52,7 @@ async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_second_kill_during_recovery_loses_nothing(start_node: StartNode) -> None:
     node = await start_node()
     tally = Ledger()

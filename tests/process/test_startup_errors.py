@@ -95,6 +95,7 @@ def read_only(directory: Path) -> Iterator[None]:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_read_only_directory(start_node: StartNode, tmp_path: Path) -> None:
     directory = tmp_path / "read-only"
     with read_only(directory), pytest.raises(NodeDied) as refused:

@@ -26,6 +26,7 @@ async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_stop_under_load_loses_nothing(
     start_node: StartNode, number: signal.Signals
@@ -52,6 +53,7 @@ async def test_a_stop_under_load_loses_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_repeated_signals_still_give_a_clean_shutdown(
     start_node: StartNode, number: signal.Signals

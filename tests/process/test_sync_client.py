@@ -62,6 +62,7 @@ def test_sync_classes_have_the_same_methods_and_parameters(kind: type, twin: typ
     assert surface(twin) == surface(kind) | extra
 
 
+@pytest.mark.long
 async def test_publish_consume_and_settle_without_await(server: str) -> None:
     """`with event` acks on success and nacks on an exception, and iteration continues."""
 

@@ -57,6 +57,7 @@ async def with_client(address: str, work: Callable[[SyncClient], None], **option
     await trio.to_thread.run_sync(main)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("secure", [False, True])
 async def test_results_and_errors_are_those_of_the_loop(
     start_node: StartNode, on_loop, tmp_path: Path, secure: bool, caplog
@@ -155,6 +156,7 @@ async def test_a_restart_is_noticed_with_and_without_a_publish(
     await with_client(node.address, work)
 
 
+@pytest.mark.long
 async def test_threads_and_other_calls_share_the_connection(start_node: StartNode, caplog) -> None:
     node = await start_node()
 
@@ -259,6 +261,7 @@ async def test_publishes_follow_the_leader(tmp_path: Path, on_loop) -> None:
         await with_client(cluster.servers, work, timeout=60)
 
 
+@pytest.mark.long
 async def test_a_replacement_has_one_token_on_the_loop_and_past_it(
     start_node: StartNode, on_loop
 ) -> None:

@@ -35,6 +35,7 @@ async def run(start_node: StartNode, program: str, first: str = "") -> tuple[str
         return done.stderr.decode(), await db.count_pending("t")
 
 
+@pytest.mark.long
 async def test_exit_flushes_open_publishers_and_reports_failures(start_node: StartNode) -> None:
     program = """
         kept = contextlib.ExitStack()
@@ -47,6 +48,7 @@ async def test_exit_flushes_open_publishers_and_reports_failures(start_node: Sta
     assert "including 'lost'" in errors
 
 
+@pytest.mark.long
 async def test_a_forked_child_reconnects_and_leaves_its_parent_intact(
     start_node: StartNode,
 ) -> None:
@@ -66,6 +68,7 @@ async def test_a_forked_child_reconnects_and_leaves_its_parent_intact(
     assert await run(start_node, program) == ("", 3)
 
 
+@pytest.mark.long
 async def test_a_forked_child_does_not_keep_a_dead_member_alive(start_node: StartNode) -> None:
     program = """
         reader, writer = os.pipe()

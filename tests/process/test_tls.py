@@ -139,6 +139,7 @@ async def test_workers_use_tls_on_every_port_and_reload(tmp_path: Path) -> None:
         assert await workers.stop() == 0
 
 
+@pytest.mark.long
 async def test_a_client_certificate_replaces_the_token(start_node: StartNode, tmp_path) -> None:
     out = tmp_path / "secure"
     await cli("cluster", "init", "--secure", "--out", out)

@@ -37,6 +37,7 @@ async def sign_up(port: int) -> None:
             nursery.start_soon(request, user)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options", soak_after(1, ["--preload --threads 4", "", "-k gevent", "-k gevent --preload"])
 )

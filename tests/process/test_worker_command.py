@@ -84,6 +84,7 @@ async def test_exiting_from_asyncio_under_a_running_handler_is_no_crash(site) ->
         assert (await events.receive(10)).attempt == 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["asyncio", pytest.param("trio", marks=pytest.mark.soak)])
 async def test_a_second_signal_abandons_a_thread_and_releases_its_event(site, backend) -> None:
     db, start = site
@@ -97,6 +98,7 @@ async def test_a_second_signal_abandons_a_thread_and_releases_its_event(site, ba
         assert await events.receive(5) is not None
 
 
+@pytest.mark.long
 async def test_failures_on_asyncio_are_logged_and_do_not_stop_the_worker(site) -> None:
     db, start = site
     for how in ("cancel", "hang", "\x1b[2J\nforged", "cancel"):

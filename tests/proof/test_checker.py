@@ -79,6 +79,7 @@ async def test_the_real_node_keeps_every_guarantee(clock: MockClock) -> None:
     assert set(verdict.judged) >= {f"I{n}" for n in (1, 2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 14, 16)}
 
 
+@pytest.mark.long
 async def test_a_log_trimmed_by_retention_passes(clock: MockClock) -> None:
     """Retention has deleted finished events and carried pending ones forward."""
     sink = io.BytesIO()

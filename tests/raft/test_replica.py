@@ -180,6 +180,7 @@ def test_close_notifies_waiting_commands():
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
+@pytest.mark.long
 def test_the_journal_stays_small(storage):
     single = Single(storage, options=Options(compact_entries=500))
     outcomes: list[Outcome] = []

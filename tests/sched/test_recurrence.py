@@ -81,6 +81,7 @@ def _around(name: str, day: str) -> WallClock:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @given(
     change=st.sampled_from(CHANGES),
     when=times,

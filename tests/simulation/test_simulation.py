@@ -20,7 +20,7 @@ TROUBLE_S = 20
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", soak_after(2, SEEDS))
+@pytest.mark.parametrize("seed", soak_after(1, SEEDS))
 def test_a_standalone_run_has_no_violations(seed: int) -> None:
     """Debug a failure with `python -m tests.simulate --trouble 20 --verbose --seed N`."""
     assert run(seed, trouble_s=TROUBLE_S).violations == ()
@@ -125,12 +125,13 @@ def test_machines_come_and_go(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(1, range(1, 4)))
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.long
 def test_splits_survive_faults(nodes: int, seed: int) -> None:
     assert run(seed, trouble_s=6, nodes=nodes, splits=True).violations == ()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", soak_after(2, range(12)))
+@pytest.mark.parametrize("seed", soak_after(1, range(12)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:
     """Debug with `python -m tests.simulate --mishaps --trouble 10 --verbose --nodes N --seed N`."""

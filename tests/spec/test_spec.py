@@ -24,7 +24,7 @@ def agrees(seed, nodes):
         raise error
 
 
-@pytest.mark.parametrize("seed", soak_after(30, range(1, FIXED_SEEDS + 1)))
+@pytest.mark.parametrize("seed", soak_after(15, range(1, FIXED_SEEDS + 1)))
 def test_a_node_agrees_with_the_model(seed):
     agrees(seed, 1)
 

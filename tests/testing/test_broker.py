@@ -28,6 +28,7 @@ async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]
             await event.ack()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("days", [20, soak(365)])
 async def test_events_fire_on_their_own_millisecond_while_days_pass(chronos_broker, nursery, days):
     broker = chronos_broker

@@ -53,6 +53,7 @@ def names(lines: list[str]) -> list[str]:
     return [json.loads(line)["message_id"] for line in lines]
 
 
+@pytest.mark.long
 def test_replay_orders_and_filters(chronos: Lines) -> None:
     assert names(chronos("--json")) == ["a", "b", "c"]
     assert names(chronos("--json", "--start", "1", "--end", "2")) == ["b"]
@@ -104,6 +105,7 @@ def test_due_time_zero_is_printed_as_the_epoch(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().out == "1970-01-01T00:00:00.000Z  0/3  zero  now\n"
 
 
+@pytest.mark.long
 def test_follow_resumes_after_an_outage_longer_than_the_timeout(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -131,6 +131,7 @@ async def test_undecodable_headers_are_returned_as_raw_bytes(clock: MockClock) -
             assert (await anext(events)).meta == {"undecodable": b"\xff"}
 
 
+@pytest.mark.long
 async def test_listing_pending_events_bounds_read_ahead_across_partitions(
     clock: MockClock,
 ) -> None:

@@ -65,6 +65,7 @@ async def test_a_machine_is_replaced_again_and_again(nodes, db):
         await assert_whole(db, successor)
 
 
+@pytest.mark.long
 async def test_the_files_of_a_refused_start_are_no_obstacle(nodes, db):
     node = nodes.nodes["n2"]
     await lose_disk(node)
@@ -75,6 +76,7 @@ async def test_the_files_of_a_refused_start_are_no_obstacle(nodes, db):
     await assert_whole(db, "n2.1")
 
 
+@pytest.mark.long
 async def test_an_interrupted_replacement_can_be_repeated(nodes, db):
     node = nodes.nodes["n2"]
     await lose_disk(node)
@@ -106,6 +108,7 @@ async def test_a_running_machine_is_refused_even_with_force(nodes, db):
         await check_replaceable(Config(**nodes.nodes["n2"].settings), db, force=True)
 
 
+@pytest.mark.long
 async def test_the_only_copy_of_a_partition_is_given_up_only_with_force(nodes, db):
     await db.create_topic("single", 3, replication=1)
     node = nodes.nodes["n2"]

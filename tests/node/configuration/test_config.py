@@ -384,6 +384,7 @@ def test_node_toml_is_the_printed_defaults() -> None:
     assert (CONFIGS / "node.toml").read_text() == render_config(Config())
 
 
+@pytest.mark.long
 @given(st.text(st.characters(exclude_characters="\0~", exclude_categories=["Cs"]), min_size=1))
 def test_printed_configuration_reads_back(path: str) -> None:
     config = Config(data_dir=path, listen=Address("::1", 1), http=None, dedup_window_ms=90_061_001)

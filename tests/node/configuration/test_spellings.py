@@ -88,6 +88,7 @@ def test_the_warning_of_a_byte_order_mark_names_its_setting(tmp_path: Path, capl
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_an_oversized_file_is_rejected_under_a_memory_cap(tmp_path: Path) -> None:
     path = tmp_path / "huge.toml"
     with path.open("wb") as file:

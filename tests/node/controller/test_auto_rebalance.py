@@ -1,5 +1,6 @@
 """With `auto_rebalance`, a new node gets its share without an operator."""
 
+import pytest
 import trio
 
 from chronosdb.node.configuration.config import Address
@@ -35,6 +36,7 @@ async def test_by_default_a_new_node_gets_nothing(clock):
         assert await replicas_soon(nodes) == [4, 4, 4, 0]
 
 
+@pytest.mark.long
 async def test_a_new_node_gets_its_share_once_all_nodes_are_up(clock):
     async with cluster(clock, cluster_name="c", auto_rebalance=True) as nodes:
         await nodes.topic(partitions=4)
@@ -46,6 +48,7 @@ async def test_a_new_node_gets_its_share_once_all_nodes_are_up(clock):
         assert await replicas_soon(nodes) == [3, 3, 3, 3]
 
 
+@pytest.mark.long
 async def test_a_new_controller_leaves_an_operators_choice_of_leaders(clock):
     async with cluster(clock, auto_rebalance=True) as nodes, nodes.library() as db:
         await nodes.topic(partitions=3)

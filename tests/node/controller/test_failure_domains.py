@@ -134,6 +134,7 @@ async def test_votes_and_replicas_spread_to_a_new_rack():
             await db.publish("t", b"")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("clock")
 async def test_a_topic_that_was_created_while_a_rack_was_down_is_spread_afterwards():
     names = ("n1", "n2", "n3", "n4")

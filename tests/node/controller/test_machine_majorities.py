@@ -27,6 +27,7 @@ async def lose_c(nodes, db):
     assert isr(nodes) == {"a1", "b"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("acks", ["quorum", soak("all")])
 async def test_one_machine_acknowledges_nothing_alone(autojump_clock, acks):
     async with uneven(autojump_clock) as (nodes, db):
@@ -56,6 +57,7 @@ async def test_a_machine_that_is_named_later_counts_from_then_on(autojump_clock)
         assert waiting.cancelled_caught
 
 
+@pytest.mark.long
 async def test_a_replica_leaves_the_isr_once_its_machine_has_the_successor(autojump_clock):
     async with uneven(autojump_clock) as (nodes, db):
         await lose_c(nodes, db)
@@ -68,6 +70,7 @@ async def test_a_replica_leaves_the_isr_once_its_machine_has_the_successor(autoj
         assert await db.count_pending("t") == 2
 
 
+@pytest.mark.long
 async def test_a_machine_is_in_sync_only_with_one_place_in_the_isr(autojump_clock):
     async with uneven(autojump_clock) as (nodes, db):
         await lose_c(nodes, db)
@@ -94,6 +97,7 @@ def test_a_disk_that_one_node_finds_rolled_back_is_no_witness_through_another():
     assert winner(members, positions | {"b": ReplicaPosition(1, 20)}, members, MACHINE_OF) == "b"
 
 
+@pytest.mark.long
 async def test_a_large_machine_has_one_clock(autojump_clock):
     async with uneven(autojump_clock, 3) as (nodes, db):
         for name in MACHINE_OF:

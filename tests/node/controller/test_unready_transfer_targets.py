@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from tests.support.cluster_consumer import publish
@@ -12,6 +13,7 @@ from tests.support.raw_client import event
 from tests.support.waiting import until
 
 
+@pytest.mark.long
 async def test_leadership_returns_only_after_the_rebuild(nodes) -> None:
     info = await nodes.topic(partitions=1)
     preferred = nodes[info.leaders[0]]
@@ -43,6 +45,7 @@ async def test_failover_skips_a_rebuilding_replica(nodes) -> None:
             await publish(nodes, 0, event("s"))
 
 
+@pytest.mark.long
 async def test_a_cluster_restart_skips_a_rebuilding_replica(nodes) -> None:
     """After a restart, no replica knows how much of its log is committed."""
     first, *_ = (await nodes.topic(partitions=1)).replicas[0]
@@ -56,6 +59,7 @@ async def test_a_cluster_restart_skips_a_rebuilding_replica(nodes) -> None:
             await publish(nodes, 0, event("s"))
 
 
+@pytest.mark.long
 async def test_a_rebuilding_leader_yields_to_a_ready_replica(nodes) -> None:
     first, *others = (await nodes.topic(partitions=1)).replicas[0]
     await _publish_much(nodes)

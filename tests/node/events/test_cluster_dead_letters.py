@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import trio
 
 from chronosdb.wire import partition_for
@@ -69,6 +70,7 @@ async def test_dead_letters_arrive_once_after_a_brief_network_cut(nodes) -> None
     assert len(got) == len({d.message_id for d in got}) == PARTITIONS
 
 
+@pytest.mark.long
 async def test_an_unreachable_target_partition_does_not_block_the_others(nodes) -> None:
     """More letters wait for the unreachable partition than fit in one batch."""
     await nodes.topic(replication=3, max_attempts=1)

@@ -210,6 +210,7 @@ async def redriven_twice(clock: MockClock, partitions: int, cut: int) -> bool:
         return whole
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("partitions", [1, 2])
 async def test_redriving_cut_short_loses_and_duplicates_nothing(
     clock: MockClock, partitions: int

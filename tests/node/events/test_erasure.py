@@ -323,6 +323,7 @@ async def test_a_restored_backup_keeps_the_erasure(autojump_clock, is_done):
         assert await consumed(db) == ["kept-now"]
 
 
+@pytest.mark.long
 async def test_a_backup_of_a_rewritten_log_lacks_the_bytes(autojump_clock):
     async with source(autojump_clock, 1, **SOON) as (_, db, vault):
         await fill(db)

@@ -29,6 +29,7 @@ async def test_an_acked_event_leaves_no_record_or_row_of_its_own(autojump_clock)
     assert kinds == {Kind.EPOCH, Kind.GROUP, Kind.ROSTER, Kind.PUBLISH, Kind.FIRE, Kind.SETTLE}
 
 
+@pytest.mark.long
 async def test_outcomes_last_as_long_as_their_events(clock):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, raw):
         await days(node, raw, 6)

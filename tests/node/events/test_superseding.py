@@ -108,6 +108,7 @@ async def test_an_event_under_a_lost_lease_counts_as_started(autojump_clock, opt
         assert await drained(db) == [b"draft", b"final"]
 
 
+@pytest.mark.long
 async def test_a_busy_id_stays_cheap_behind_an_event_that_never_ends(db, monkeypatch):
     searches = []
     firing = Partition.firing

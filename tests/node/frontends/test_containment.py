@@ -165,6 +165,7 @@ async def test_groups_above_the_cursor_budget_open_but_none_is_added(clock):
             await client.subscribe("new")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "fair"])
 async def test_an_open_cursor_takes_no_more_memory_than_the_budget_assumes(clock, mode):
     async with topic_broker(clock, partitions=20) as (_, client):

@@ -42,6 +42,7 @@ async def test_the_partitions_of_all_nodes_are_shared_evenly_by_members(nodes) -
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(nodes) -> None:
     await nodes.topic(partitions=64)
     clients = {node.name: await node.connect() for node in nodes.running}
@@ -60,6 +61,7 @@ async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(nod
     assert nodes.any.view.version - before < 40
 
 
+@pytest.mark.long
 async def test_members_with_names_too_long_for_one_command_share_all_partitions(
     clock: MockClock,
 ) -> None:

@@ -140,6 +140,7 @@ async def test_dead_letters_survive_a_failover_of_their_topic(nodes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("moment_ms", [6_400, 8_700])
 async def test_schedules_continue_when_the_scheduler_dies(clock: MockClock, moment_ms: int) -> None:
     """No occurrence is lost, none is stored twice."""

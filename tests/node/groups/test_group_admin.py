@@ -397,6 +397,7 @@ async def moved_partition(
     return held[moved], new
 
 
+@pytest.mark.long
 async def test_a_member_keeps_its_leases_on_a_reassigned_partition(clock: MockClock) -> None:
     """I8: there is no second lease, and the old owner's ack still counts."""
     async with topic_broker(clock, partitions=2, topic=LONG_TIMEOUTS) as (node, old):

@@ -97,6 +97,7 @@ async def test_dead_letters_of_other_topics_arrive(nodes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_member_joining_after_a_failed_deletion_receives_events(nodes) -> None:
     """The group keeps its position, even though the blocked deletion commits later."""
     one = await nodes.raft_leader()

@@ -86,6 +86,7 @@ class Life:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, range(2)))
 async def test_acknowledged_commands_are_never_lost(autojump_clock: MockClock, seed: int) -> None:
     options = Options(compact_entries=25)

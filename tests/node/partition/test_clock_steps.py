@@ -29,6 +29,7 @@ async def test_a_step_back_fires_nothing_early(node, client):
     assert (await client.next_event()).arrived_ms == START_MS + 1000
 
 
+@pytest.mark.long
 async def test_a_step_back_fires_nothing_twice(node, client):
     await client.publish(event("a", START_MS + 1000), event("b", START_MS + 2000))
     await client.subscribe()

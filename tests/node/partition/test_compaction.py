@@ -159,6 +159,7 @@ async def test_retention_applies_only_if_the_policy_says_so(autojump_clock, clea
         assert await rows(db) == (expected if left else [])
 
 
+@pytest.mark.long
 async def test_a_topic_that_is_no_longer_compacted_follows_its_retention(node, db, expected):
     await db.update_topic("t", cleanup="delete", retention_ms="2d")
     assert await rows(db) == expected

@@ -149,6 +149,7 @@ async def test_an_expired_event_is_visible_to_get_and_replay(node, client):
             assert seen.payload == b"payload"
 
 
+@pytest.mark.long
 async def test_a_moved_event_keeps_its_expiry(client):
     expires_ms = START_MS + 2 * HOUR_MS
     await client.publish(expiring("a", expires_ms, START_MS + HOUR_MS))

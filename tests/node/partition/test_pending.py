@@ -128,6 +128,7 @@ async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(node, cli
     assert await client.drain(10 * HOUR_MS) == []
 
 
+@pytest.mark.long
 async def test_a_moved_event_fires_at_its_new_time_only(node, client):
     await client.subscribe()
     base = START_MS + HOUR_MS

@@ -26,6 +26,7 @@ def connected(node):
     return [name for name in NAMES if node.mode._cluster.peers.is_up(name)]
 
 
+@pytest.mark.long
 async def test_all_nodes_reach_each_other_after_every_step(clock):
     async with cluster(clock) as nodes:
         for settings in (BOTH, ONLY_NEW):
@@ -35,6 +36,7 @@ async def test_all_nodes_reach_each_other_after_every_step(clock):
                     assert {other.name, *connected(other)} == set(NAMES)
 
 
+@pytest.mark.long
 async def test_the_old_secret_admits_no_node_after_the_change(clock):
     async with cluster(clock) as nodes:
         for settings in (BOTH, ONLY_NEW):

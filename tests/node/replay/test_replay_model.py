@@ -222,6 +222,7 @@ async def check(clock: MockClock, seed: int) -> None:
                     assert [seen(e) async for e in rest] == [seen(e) for e in events[at + 1 :]]
 
 
+@pytest.mark.long
 @settings(max_examples=12, deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_every_order_returns_each_event_in_the_range_once(seed: int) -> None:

@@ -85,6 +85,7 @@ def _little_ahead(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(source, "_AHEAD_BYTES_MIN", 120)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", EVERY_ORDER)
 async def test_a_replay_resumes_after_a_disconnect_at_any_point(clock: MockClock, by: str) -> None:
     async with broker(clock) as node:
@@ -100,6 +101,7 @@ async def test_a_replay_resumes_after_a_disconnect_at_any_point(clock: MockClock
             assert breaking.dialled >= 2
 
 
+@pytest.mark.long
 async def test_a_replay_resumes_after_a_restart_between_any_two_events(clock: MockClock) -> None:
     async with broker(clock) as node, Breaking(node).client() as db:
         await fill(db)

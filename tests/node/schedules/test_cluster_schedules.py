@@ -109,6 +109,7 @@ async def test_a_pause_cancels_pending_events_on_all_nodes(nodes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> None:
     member = await begun(nodes)
     got = await member.drain(5_300)
@@ -121,6 +122,7 @@ async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_new_scheduler_does_not_duplicate_unrecorded_occurrences(
     nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +165,7 @@ async def test_changes_wait_out_the_grace_period_of_a_new_scheduler(nodes) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

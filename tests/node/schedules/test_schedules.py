@@ -201,6 +201,7 @@ async def test_a_restarted_node_yields_between_schedules(
         assert 0 < steps.most <= 4
 
 
+@pytest.mark.long
 async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None:
     start_ms = START_MS + HOUR_MS
     end_ms = START_MS + HOUR_MS + 3 * MINUTE_MS

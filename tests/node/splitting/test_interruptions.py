@@ -59,6 +59,7 @@ async def test_a_long_job_that_could_not_be_resumed_makes_the_split_give_up(site
         assert list(map(folders, nodes)) == before
 
 
+@pytest.mark.long
 async def test_a_cancelled_split_removes_its_copies_and_can_be_repeated(site):
     async with site(catch_up_bytes=100_000) as (nodes, db):
         for _ in range(6):
@@ -106,6 +107,7 @@ async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clo
             assert len(await drain(db)) == len(KEYS)
 
 
+@pytest.mark.long
 async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
     async with mixed(clock, NAMES, level=5) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
@@ -137,6 +139,7 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("torn", "step"), [soak(True, 1), (True, 7)], ids=["all", "sample"])
 async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn, step):
     async def split():

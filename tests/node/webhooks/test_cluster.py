@@ -115,6 +115,7 @@ async def test_webhooks_wait_for_the_upgrade(clock):
             await db.webhooks.create("t", "g", URL)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 async def test_an_ack_waits_for_a_broken_link(clock, seed):
     async with hooked_cluster(clock, seed) as (nodes, db, net):

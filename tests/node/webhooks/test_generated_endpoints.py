@@ -42,6 +42,7 @@ async def cause_fault(db, site, nursery, rng):
     return {f"bad{number}" for number in range(count)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", soak_after(16, KINDS), ids=str)
 async def test_good_events_arrive_and_bad_ones_die(clock, monkeypatch, kind):
     monkeypatch.setattr(attempt_rules, "_LONG_S", LONG_S)

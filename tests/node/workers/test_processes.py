@@ -94,6 +94,7 @@ async def read_back(db: Client, count: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_two_workers_share_partitions_merge_metrics_and_stop_cleanly(two: Workers) -> None:
     async with connect(two.address) as db:
         await db.create_topic(TOPIC, partitions=PARTITIONS)
@@ -173,6 +174,7 @@ async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "statuses"), [("auto", [200, 503]), ("direct", [200])])
 async def test_only_a_relayed_http_connection_outlasts_its_worker(tmp_path, mode, statuses) -> None:
     async with Workers(tmp_path) as workers:

@@ -77,6 +77,7 @@ async def test_an_exited_worker_restarts_at_the_same_address(
     assert worker.serving is None
 
 
+@pytest.mark.long
 async def test_a_worker_is_restarted_once_its_heartbeats_stop(
     scripted: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

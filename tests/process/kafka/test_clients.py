@@ -80,6 +80,7 @@ async def run_side_by_side(clients, kind, directory):
                 await trio.sleep(0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", soak_after(1, ["standalone", "workers", "cluster"]))
 async def test_python_clients(kind, tmp_path):
     await run_side_by_side(["Confluent", "KafkaPython", "Aiokafka"], kind, tmp_path)

@@ -99,6 +99,7 @@ async def status_of(api, name):
     return (await api.send(BY_NAME[name].method, path, json=NEEDS[name][1])).status_code
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "start", [secured_broker, pytest.param(secured_cluster, marks=pytest.mark.soak)]
 )
