@@ -1,6 +1,6 @@
 """A consumer whose machine wakes from a suspend starts nothing whose lease has ended (I30).
 
-The consumer is not told that its leases end, as it would not be while suspended: the group is reset.
+A reset of the group ends the leases. The consumer has not yet read the notice of that when it wakes.
 """
 
 import pytest
@@ -8,10 +8,27 @@ import trio
 
 from chronosdb.client import connect
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.testing.network import AnyioStream
 
 
 class Machine:
     uncounted_s = 0.0
+    delay_s = 0.0
+
+    async def lose_leases(self, db):
+        self.delay_s = 0.1
+        await db.reset_group("t", "g", to="latest", force=True)
+
+
+class DelayedStream(AnyioStream):
+    def __init__(self, stream, machine):
+        super().__init__(stream)
+        self._machine = machine
+
+    async def receive(self, max_bytes=65536):
+        data = await super().receive(max_bytes)
+        await trio.sleep(self._machine.delay_s)
+        return data
 
 
 @pytest.fixture
@@ -21,9 +38,12 @@ def machine():
 
 @pytest.fixture
 async def events(node, machine):
+    async def dial(_host, _port):
+        return DelayedStream(await node.network.connect(), machine)
+
     seams = Seams(lambda: node.now_ms, uncounted_s=lambda: machine.uncounted_s)
     async with (
-        connect("n1:9000", stream_factory=node.network.dial, seams=seams) as db,
+        connect("n1:9000", stream_factory=dial, seams=seams) as db,
         db.consume("t", group="g", mode="shared", slots=1) as events,
     ):
         await db.publish("t", b"")
@@ -32,14 +52,14 @@ async def events(node, machine):
 
 
 async def test_a_buffered_event_does_not_start(db, machine, events):
-    await db.reset_group("t", "g", to="latest", force=True)
+    await machine.lose_leases(db)
     machine.uncounted_s += 60
     assert await events.receive(1) is None
 
 
 async def test_a_prefetched_event_does_not_start(db, machine, events):
     [prefetched] = await events.poll(reserve=True)
-    await db.reset_group("t", "g", to="latest", force=True)
+    await machine.lose_leases(db)
     machine.uncounted_s += 60
     assert not await prefetched.start()
 
@@ -49,7 +69,7 @@ async def test_an_event_that_is_read_after_the_suspend_does_not_start(db, machin
     machine.uncounted_s += 60
     await db.publish("t", b"")
     await trio.sleep(0.1)
-    await db.reset_group("t", "g", to="latest", force=True)
+    await machine.lose_leases(db)
     assert await events.receive(1) is None
 
 
