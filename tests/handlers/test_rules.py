@@ -115,6 +115,15 @@ def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
 
 
+@pytest.mark.parametrize(("flood", "is_broken"), [(9, False), (13, True)])
+def test_each_key_ahead_of_a_new_one_excuses_one_turn_of_a_flood(flood, is_broken):
+    ahead = [(Job(f"k{n}.{50 + n}", f"k{n}", 0), 0.6 + n * 0.2) for n in range(3)]
+    new = Job("new.60", "new", 0), flood * 0.2
+    program, history = case([*FLOOD[:flood], *ahead, new], "fair")
+    program.partitions = 2
+    assert ("keys_take_turns" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("start_s", "is_broken"), [(1, False), (2.5, True), (9, True)])
 def test_only_a_start_before_a_reset_lets_a_cancel_succeed(start_s, is_broken):
     fields = {

@@ -328,8 +328,12 @@ def keys_take_turns(view):
         ):
             since_s = publish.acked_s + 0.3 + view.around.slack_s
             others = [one.job.key for one in view.main_calls if since_s < one.start_s < start_s]
-            for key, count in Counter(others).items():
-                if count > most:
+            counts = Counter(others)
+            # Turns are per partition. While each key of the job's partition takes its one turn, a
+            # key of another partition may take one too.
+            ahead = len(counts) - 1 if program.partitions > 1 else 0
+            for key, count in counts.items():
+                if count > most + ahead:
                     yield f"{job.name} waited from {publish.acked_s:.3f} for {count} jobs of {key}"
 
 
