@@ -199,6 +199,37 @@ async def test_an_ack_counts_after_its_lease_has_ended(site):
         assert (await db.group("t", "g")).lag == 0
 
 
+async def test_a_late_ack_spares_the_event_at_its_position_in_an_older_copy(site):
+    topic = {"ack_timeout_ms": 1000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
+    async with site(topic=topic) as (_, db), join(db) as events:
+        await split(db, 2)
+        await publish(db, "job", next(key for key in KEYS if home(key, 4) == 2))
+        job = await events.receive(1)
+        await publish(db, "other")
+        assert (await events.receive(1)).position == job.position
+        await trio.sleep(3)
+        await split(db, 4)
+        await job.ack()
+        assert [one.lag for one in (await db.group("t", "g")).partitions] == [0, 1, 0, 0]
+
+
+async def test_a_late_ack_of_a_range_is_passed_on_only_as_far_as_the_logs_agree(site):
+    topic = {"ack_timeout_ms": 1000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
+    async with site(topic=topic) as (_, db), join(db, "shared") as events:
+        await publish(db, "before")
+        before = await events.receive(1)
+        await trio.sleep(3)
+        await split(db, 2)
+        await publish(db, "after", STAYS)
+        after = await events.receive(1)
+        await publish(db, "other")
+        assert (await events.receive(1)).position == after.position == before.position + 1
+        before.ack_nowait()
+        await after.ack()
+        await trio.sleep(0.5)
+        assert (await db.group("t", "g")).lag == 1
+
+
 async def test_a_client_that_cannot_resume_its_lease_is_waited_for(clock):
     async with standalone(clock) as (node, db):
         old = await node.connect()

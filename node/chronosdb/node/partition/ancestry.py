@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from chronosdb.raft import PastSplit, TopicInfo
@@ -33,6 +34,17 @@ class Ancestry(NamedTuple):
         step = next(counts, self.partitions)
         return range(partition, max(self.partitions, partition + 1), step)
 
+    def shared_positions(self, partition: int, copy: int) -> int:
+        """Return how many positions a partition had when one of its copies parted from it.
+
+        From there on, the two give the same positions to different events.
+        """
+        return next(
+            split.positions[partition]
+            for split, count in self._steps()
+            if partition < split.partitions and copy % count != partition
+        )
+
     def published_in(self, partition: int, offset: int) -> int:
         """Return the partition in which an event was published, and which first had its offset."""
         for split in reversed(self.splits):
@@ -53,8 +65,12 @@ class Ancestry(NamedTuple):
         `name` is its key, or else its id. Without its `offset`, it is taken to precede all splits.
         """
         checksum = zlib.crc32(name)
-        counts = [*(split.partitions for split in self.splits), self.partitions]
-        for split, count in zip(self.splits, counts[1:], strict=True):
+        for split, count in self._steps():
             if checksum % split.partitions == partition and offset < split.offsets[partition]:
                 partition = checksum % count
         return partition
+
+    def _steps(self) -> Iterator[tuple[PastSplit, int]]:
+        """Yield each split with the partition count that it led to."""
+        counts = [*(split.partitions for split in self.splits), self.partitions]
+        return zip(self.splits, counts[1:], strict=True)

@@ -201,12 +201,15 @@ class LoanCollector:
     async def _send_ack(
         self, parent: _Parent, group: Group, runs: Sequence[Run], outcome: Outcome
     ) -> None:
-        """Send an ack to all of a parent's copies, because it does not know which has an event."""
+        """Send an ack to every copy of a parent that may have one of its events."""
         ancestry = parent.ancestry
-        fields = ancestry.partitions, group.name, memoryview(encode_runs(runs)), group.generation
 
         async def send(index: int) -> None:
-            await self._broker.router.call(PassAck(parent.id.topic, index, *fields))
+            end = ancestry.shared_positions(parent.id.partition, index)
+            if shared := [(start, min(stop, end)) for start, stop in runs if start < end]:
+                fields = group.name, memoryview(encode_runs(shared)), group.generation
+                request = PassAck(parent.id.topic, index, ancestry.partitions, *fields)
+                await self._broker.router.call(request)
 
         try:
             await run_each(ancestry.with_copies(parent.id.partition)[1:], send, _CONCURRENT_ACKS)

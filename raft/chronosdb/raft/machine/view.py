@@ -76,7 +76,7 @@ FORMER_COUNT_MS: Final = 20 * 60_000
 
 
 class PastSplit(NamedTuple):
-    """Where each log ended when a split forked it. The tuples have one item per former partition."""
+    """Where each log ended when a split copied it. The tuples have one item per former partition."""
 
     lsns: tuple[int, ...]
     offsets: tuple[int, ...]
