@@ -168,6 +168,14 @@ def test_retrying_dead_letters_excuses_no_repeat_without_a_reset():
     assert "no_needless_repeat" in broken(*case([(job, 3), (job, 4)], spans=spans))
 
 
+@pytest.mark.parametrize(
+    ("frozen", "is_broken"), [((5, 11), False), ((5, 8), True), ((8, 14), True)]
+)
+def test_a_repeat_is_excused_if_a_node_is_frozen_for_its_whole_grace_period(frozen, is_broken):
+    fields = {"outages": [(0, 1.1, 5), (0, *frozen)], "spans": [Span("freeze", (0,), *frozen)]}
+    assert ("no_needless_repeat" in broken(*case([(A, 1), (A, 15)], **fields))) == is_broken
+
+
 @pytest.mark.parametrize(("next_s", "is_broken"), [(11, False), (20, True)])
 def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_broken):
     long = Job("l.0", "l", 50)

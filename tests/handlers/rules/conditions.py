@@ -19,6 +19,7 @@ _MOVES = ("transfer", "drain", "rebalance", "add_machine", "change_workers", "fi
 _IDLE_S = 59.0
 #: A worker's ack that nobody awaits may wait for so long to share a commit. A crash then loses it.
 _LINGER_S = 0.25
+_GRACE_S = 5.0
 _REAL_TRANSIT_S = 1.0
 _REAL_SLACK_S = 3.0
 
@@ -49,6 +50,17 @@ class Conditions:
                 *widened(history.periods_of(*_MOVES), _HANDOVER_S),
             ]
         )
+
+    @cached_property
+    def slept_through_grace(self):
+        """The outages after which a machine was frozen for its whole grace period (I27)."""
+        freezes = self.history.periods_of("freeze")
+        return [
+            (begin_s, end_s)
+            for begin_s, end_s in self.outages
+            if not any(frozen_s == begin_s for frozen_s, _ in freezes)
+            and any(a <= end_s + 1 and end_s + _GRACE_S <= b for a, b in union(freezes))
+        ]
 
     def _without_majority(self):
         by_machine = defaultdict(list)
@@ -169,6 +181,8 @@ class GroupView:
         span = call.start_s, self.reported_s(call)
         is_unsettled = overlap(self.around.unsettled, *span)
         if life.left_s <= span[1] and (life.was_killed or is_unsettled):
+            return True
+        if overlap(self.around.slept_through_grace, *span):
             return True
         if life.plan.kind == "webhook":
             return is_unsettled  # The node that made the call was lost.
