@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
+from chronosdb.node.splitting.copier import Copier
 from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.splitting.support import KEYS, drain, fill, folders
 from tests.support.http_api import Api
@@ -146,9 +147,13 @@ async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn
         with suppress(ChronosError):
             async with node.library() as db:
                 await db.split_topic("t", 4, wait=False)
+                # The copies are synced when they first catch up, so only later records are at risk.
+                await trio.sleep(0.05)
+                acked.extend(await fill(db, "meanwhile", at=node.now_ms + 600_000))
                 await trio.sleep(2)
 
     for n in count(1, step):
+        acked = []
         async with broker(clock, seed=n) as node:
             async with node.library() as db:
                 await db.create_topic("t", 2)
@@ -164,11 +169,34 @@ async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn
                 assert (await db.split_topic("t", 4)).phase == "done"
                 found = sorted(one.message_id for one in await drain(db))
                 assert found == sorted(f"due-{key}" for key in KEYS)
-                assert await db.count_pending("t") == len(KEYS)
+                assert len(KEYS) + len(acked) <= await db.count_pending("t") <= 2 * len(KEYS)
                 assert all(result.duplicate for result in await fill(db, "done"))
         if not reached:
             break
     assert n > 40
+
+
+async def test_a_power_cut_right_after_the_commit_spares_the_last_records(clock, monkeypatch):
+    async def split():
+        with suppress(ChronosError):
+            async with node.library() as db:
+                await db.split_topic("t", 2, wait=False)
+                while True:  # Some of these follow the checkpoint of the copy, which syncs it.
+                    acked.extend(await fill(db, len(acked), at=node.now_ms + 600_000))
+                    await trio.sleep(0.05)
+
+    acked = []
+    async with broker(clock) as node:
+        async with node.library() as db:
+            await db.create_topic("t")
+        monkeypatch.setattr(Copier, "finish", lambda *_, **__: node.disk.cut_power_at(1))
+        assert not await node.survives(split())
+        monkeypatch.undo()
+        await node.crash()
+        await node.start()
+        async with node.library() as db:
+            assert (await db.split_topic("t", 2)).phase == "done"
+            assert await db.count_pending("t") >= len(acked) > len(KEYS)
 
 
 async def test_an_http_batch_that_has_no_time_left_after_a_split_may_be_repeated(clock):
