@@ -21,17 +21,22 @@ from tests.tidy.repository import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
-MOVE_IN, MOVE_OUT, IMPORT = (step.body for step in steps(read("docs/moving.md")))
+SAVE, MOVE_IN, MOVE_OUT, IMPORT = (step.body for step in steps(read("docs/moving.md")))
 NEXT_YEAR = dt.datetime.now(dt.UTC).replace(microsecond=0) + dt.timedelta(days=365)
 NEXT_YEAR_MS = int(NEXT_YEAR.timestamp()) * 1000
 needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
 
-def run(command, environment, directory=None):
+def run(command, environment, directory=None, *, fails=False):
+    """Run a command of the guide, and return its standard error."""
     command = command.replace("-A shop", "-A celery_app").replace("--timeout 5", "--timeout 2")
     environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     shell = ["bash", "-euo", "pipefail", "-c", command]
-    subprocess.run(shell, env=environment, cwd=directory, check=True, timeout=60)
+    done = subprocess.run(
+        shell, env=environment, cwd=directory, stderr=subprocess.PIPE, check=False, timeout=60
+    )
+    assert bool(done.returncode) == fails, done.stderr
+    return done.stderr.decode()
 
 
 @contextmanager
@@ -95,6 +100,24 @@ def test_tasks_move_in_from_queues_and_workers_while_producers_go_on(
             assert found == [(task, NEXT_YEAR_MS)]
 
 
+@pytest.mark.long
+@needs_redis
+def test_the_saved_data_has_a_task_that_an_interrupted_move_has_lost(server, name, tmp_path):
+    with (
+        redis_server(tmp_path) as url,
+        sites(url, f"chronos://{server}/{name}", tmp_path) as (old, _, db, environment),
+    ):
+        for task in ("lost", "moved"):
+            old.send("record", task, eta=NEXT_YEAR, task_id=task)
+        run(SAVE, environment, tmp_path)
+        run('redis-cli -u "$OLD_BROKER" rpop celery', environment)
+        run(MOVE_IN, environment, tmp_path)
+        (tmp_path / "before.rdb").rename(tmp_path / "dump.rdb")
+        with redis_server(tmp_path) as saved:
+            run(MOVE_IN, environment | {"OLD_BROKER": saved}, tmp_path)
+        assert sorted(one.message_id for one in db.pending(f"{name}.celery")) == ["lost", "moved"]
+
+
 @pytest.fixture
 def leaving(server, name, tmp_path):
     with (
@@ -138,6 +161,17 @@ def test_delayed_tasks_move_out_with_their_due_times_unless_revoked(leaving, nam
         assert db.group(topic, "celery").lag == revoked
 
 
+@pytest.mark.long
+@needs_redis
+def test_moving_out_warns_of_the_due_tasks_of_a_paused_queue(leaving, name, tmp_path):
+    redis, db, environment = leaving
+    db.pause_group(f"{name}.celery", "celery")
+    assert f"chronos group resume {name}.celery celery" in run(MOVE_OUT, environment, tmp_path)
+    db.resume_group(f"{name}.celery", "celery")
+    assert "paused" not in run(MOVE_OUT, environment, tmp_path)
+    assert etas_in(redis) == MOVED_OUT
+
+
 @needs_redis
 @pytest.mark.soak
 def test_without_acks_the_tasks_are_only_copied(leaving, name, tmp_path):
@@ -148,7 +182,7 @@ def test_without_acks_the_tasks_are_only_copied(leaving, name, tmp_path):
 
 
 @pytest.mark.soak
-def test_a_table_is_imported_once_although_rows_are_added(server, postgresql):
+def test_a_table_is_imported_once_although_rows_are_added_and_changed(server, postgresql):
     import psycopg  # noqa: PLC0415 - slow, and most tests do not need it
 
     environment = os.environ | {"DATABASE": postgresql, "CHRONOS_SERVER": server}
@@ -161,7 +195,9 @@ def test_a_table_is_imported_once_although_rows_are_added(server, postgresql):
         sql.execute(insert, (3, NEXT_YEAR - dt.timedelta(days=400), "overdue", False))
         run(IMPORT, environment)
         sql.execute(insert, (4, NEXT_YEAR, "added", False))
-        run(IMPORT, environment)
+        sql.execute("update reminders set body = 'changed' where id = 2")
+        in_order = IMPORT.replace("not sent", "not sent order by id")
+        assert "skipped 1 rejected line" in run(in_order, environment, fails=True)
         stored = [(one.message_id, one.payload) for one in db.replay("reminders")]
         assert stored == [("2", b"two\tlines\n"), ("3", b"overdue"), ("4", b"added")]
         assert [one.schedule_ts for one in db.pending("reminders")] == [NEXT_YEAR_MS] * 2

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final, NamedTuple
 
-from chronosdb.client import StoredEvent
+from chronosdb.client import NotFound, StoredEvent
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.broker import Broker
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.names import GROUP
+from chronosdb.contrib.task_identity import split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -34,6 +37,7 @@ class DelayedTask(NamedTuple):
 def delayed_tasks(broker: Broker, queue: str) -> Iterator[DelayedTask]:
     """Yield a queue's pending tasks that are not revoked, each with its due time as its ETA."""
     for topic in broker.queues.topics(queue):
+        _warn_if_paused(broker.db, topic)
         for listed in broker.db.pending(topic):
             # A task that has fired since its page was listed reaches the consumer like any other.
             event = broker.db.get(topic, listed.message_id, key=listed.key)
@@ -48,3 +52,15 @@ def delayed_tasks(broker: Broker, queue: str) -> Iterator[DelayedTask]:
             if not (envelope.revoked or is_noted):
                 envelope.set_eta(event.schedule_ts)
                 yield DelayedTask(broker.db, topic, event, envelope)
+
+
+def _warn_if_paused(db: SyncClient, topic: str) -> None:
+    """Say so if a pause keeps the tasks that are due from the migration."""
+    with suppress(NotFound):
+        group = db.group(topic, GROUP)
+        if group.controls.paused and group.lag:
+            log.warning(
+                "topic %r is paused, so its due tasks (%d) stay there. To move them, stop its workers,"
+                " run `chronos group resume %s %s`, and migrate again",
+                *(topic, group.lag, split_band(topic)[0], GROUP),
+            )
