@@ -81,6 +81,7 @@ class Consumers:
             reconnect_ms,
             is_enabled=lambda: broker.feature_level >= FeatureLevel.V4,
             keeps_rates=lambda: broker.feature_level >= FeatureLevel.V5,
+            names_pulled=lambda: broker.feature_level >= FeatureLevel.V6,
         )
         #: The members that have left the node's pings unanswered, as an ordered set.
         self.silent: dict[Subscription, None] = {}

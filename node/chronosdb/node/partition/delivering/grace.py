@@ -66,6 +66,8 @@ class GraceRules:
     is_enabled: Callable[[], bool] = lambda: False
     #: Tells whether every node can read the `last_starts` of a handover.
     keeps_rates: Callable[[], bool] = lambda: False
+    #: The same for its `pulled`.
+    names_pulled: Callable[[], bool] = lambda: False
     #: When the node began to accept clients, on the monotonic clock.
     serving_ms: int = 0
 
@@ -130,6 +132,8 @@ class Grace:
         self._is_withholding = False
         #: Whether the former leader's log named the leased events.
         self._is_exact = True
+        #: The events that HTTP clients may hold, if that log named them separately.
+        self._pulled: list[Run] | None = None
         self._absent: dict[int, _Absence] = {}
 
     def begin(self, roster: Roster, end: int) -> None:
@@ -141,6 +145,8 @@ class Grace:
         self._awaited = roster.entries - {LEGACY}
         self._had_legacy = LEGACY in roster.entries
         self._is_exact = roster.handover is not None and roster.handover.is_exact
+        if roster.handover is not None and roster.handover.pulled is not None:
+            self._pulled = unpack_runs(roster.handover.pulled)
         begun_ms = max(self._led_ms, self._rules.serving_ms)
         self._until_ms = begun_ms + self._rules.grace_ms
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
@@ -255,10 +261,18 @@ class Grace:
         """Stop withholding once no member is awaited, or every event is accounted for."""
         if not self._awaited and not self._is_closed and self._group.borrowed:
             self._group.borrowed.end_unreported()
-        if self._is_withholding and not (self._awaited and self._queue.withheld):
+        if self._is_withholding and not self._may_be_held():
             self._is_withholding = False
             self._queue.end_withholding()
             self._host.wake()
+
+    def _may_be_held(self) -> bool:
+        """Tell whether an awaited member may hold any withheld event."""
+        withheld = self._queue.withheld
+        # HTTP clients never report, so what other members had buffered must not wait for that.
+        if self._pulled is not None and self._awaited == {PULLERS}:
+            return any(withheld.overlaps(*run) for run in self._pulled)
+        return bool(self._awaited and withheld)
 
     def leave(self, member: Member, *, orderly: bool) -> None:
         """End a departed member's leases, unless it may be about to reconnect.
@@ -314,13 +328,16 @@ class Grace:
             pieces += borrowed.leases.following(0, RECORD_ROWS + 1)
             is_awaiting |= borrowed.is_unreported
         holders = self._awaited.copy() if is_awaiting else set()
+        pulled = RunSet()
         pulled_until_ms = 0
         if PULLERS in holders:
+            pulled = self._queue.withheld.copy()
             pulled_until_ms = now.to_wall(self._until_ms)
-        for _, _, lease in pieces:
+        for start, stop, lease in pieces:
             if (member := self._members.get(lease.member)) is not None:
                 holders.add(member.entry)
                 if member.entry == PULLERS:
+                    pulled.add(start, stop)
                     pulled_until_ms = max(pulled_until_ms, now.to_wall(lease.deadline_ms))
         logged = self._group.saved.roster
         last_starts = self._hand_over_rates(now)
@@ -333,7 +350,9 @@ class Grace:
             # only starts over.
             is_exact = self._is_exact or not self._queue.withheld
             until_ms = pulled_until_ms if is_exact else 0
-            handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts)
+            is_mixed = PULLERS in holders and len(holders) > 1
+            named = pack_runs(pulled) if is_mixed and self._rules.names_pulled() else None
+            handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts, named)
             self._roster.hand_over(holders, handover, outcome)
         else:
             outcome(None)

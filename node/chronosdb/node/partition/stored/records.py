@@ -210,6 +210,8 @@ class Handover(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True)
     is_exact: bool = True
     #: The keys that wait for their rate, each with the time of its last start (feature level 5).
     last_starts: list[tuple[bytes, int]] = []
+    #: The part of `runs` that HTTP clients may hold, if other members hold some too (feature level 6).
+    pulled: bytes | None = None
 
 
 class RosterChange(msgspec.Struct, frozen=True, array_like=True):
