@@ -1,4 +1,4 @@
-"""A consumer whose machine wakes from a suspend starts nothing whose lease has ended (I30).
+"""A consumer that wakes from a suspend or a freeze starts nothing whose lease has ended (I30).
 
 A reset of the group ends the leases. The consumer has not yet read the notice of that when it wakes.
 """
@@ -8,6 +8,7 @@ import trio
 
 from chronosdb.client import connect
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.node.groups.subscription import Subscription
 from chronosdb.testing.network import AnyioStream
 
 
@@ -85,3 +86,19 @@ async def test_later_events_need_no_claim(db, machine, events):
         await (await anext(events)).ack()
     await db.publish("t", b"")
     assert not (await anext(events))._chunk.suspicion
+
+
+async def test_an_event_that_was_taken_back_in_a_freeze_starts_once(db, events, monkeypatch):
+    deliver = Subscription.deliver
+
+    def deliver_to_a_silent_member(member, *arguments):
+        monkeypatch.undo()
+        deliver(member, *arguments)
+        trio.lowlevel.current_trio_token().run_sync_soon(member.requeue_unannounced)
+
+    await (await anext(events)).ack()
+    monkeypatch.setattr(Subscription, "deliver", deliver_to_a_silent_member)
+    await db.publish("t", b"")
+    await trio.sleep(0.1)
+    await (await anext(events)).ack()
+    assert await events.receive(1) is None

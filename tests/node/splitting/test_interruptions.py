@@ -109,7 +109,15 @@ async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clo
 
 
 @pytest.mark.long
-async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(clock):
+async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split(
+    clock, monkeypatch
+):
+    def finish(copier, *, keep, original=Copier.finish):
+        ends.add(copier.end_lsn)
+        original(copier, keep=keep)
+
+    ends = set()
+    monkeypatch.setattr(Copier, "finish", finish)
     async with mixed(clock, NAMES, level=5) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
         controller = (await nodes.raft_leader()).name
@@ -136,6 +144,7 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
         await db.cluster.transfer(stale, topic="t", partition=1)
         found = await drain(db, mode="shared")
         assert len({event.message_id for event in found}) == len(found) == 4 * len(KEYS)
+        assert max(ends) == nodes[stale].view.topics["t"].past_splits[0].lsns[0]
         assert not [name for name in folders(nodes[stale]) if "aside" in name]
 
 
