@@ -97,7 +97,8 @@ async def restore(world, span, is_paused):
     for webhook in await world.insist(world.db.webhooks.list):  # A backup has no secrets.
         await world.insist(world.db.webhooks.rotate, webhook.topic, webhook.group)
     for schedule in await world.insist(listed, world.db.schedules.list):
-        await world.insist(world.db.schedules.delete, schedule.name)
+        with suppress(NotFound):  # Its own step has deleted it meanwhile.
+            await world.insist(world.db.schedules.delete, schedule.name)
     period[2] = trio.current_time()
 
 
