@@ -157,6 +157,13 @@ def test_a_timer_of_a_batch_that_is_one_whole_turn_away_waits_for_it(turn_ms):
     assert expire(wheel, turn_ms) == [(turn_ms, 0)]
 
 
+def test_a_timer_that_is_alone_in_its_slot_hides_no_other_due_timer():
+    wheel = Wheel(0)
+    insert(wheel, timers := [(1, 0), (2, 1)])
+    assert wheel.next_wakeup_ms() == 1  # Only then does it take the fast path.
+    assert expire(wheel, 5) == timers
+
+
 def test_only_a_crowded_slot_cascades_before_it_is_due():
     for count, wakeup_ms in ((1024, 1_000), (1025, 768)):
         wheel = Wheel(0)
