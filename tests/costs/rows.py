@@ -28,9 +28,22 @@ TOPIC = f"/topics/{T}"
 GROUP = f"{TOPIC}/groups/{G}"
 
 
-def _first(listing, count=10):
-    """Return a call that reads the start of a listing."""
-    return lambda: list(islice(listing(), count))
+def _first(listing, *args, **options):
+    """Return a call that reads the first ten items of a blocking client's listing.
+
+    It uses the async method underneath. The blocking one reads ahead in the client's thread, so the
+    number of its requests would depend on how soon the caller stops it.
+    """
+    owner = listing.__self__
+
+    async def read():
+        items = listing.__wrapped__(owner._wrapped, *args, **options)
+        for _ in range(10):
+            await anext(items, None)
+        if hasattr(items, "aclose"):
+            await items.aclose()
+
+    return p(owner._bridge.call, read)
 
 
 def _names(ids, key=None):
@@ -58,7 +71,8 @@ def _transact(s, effect, ids):
 
 
 def _receive(s, **options):
-    return _first(p(iter, s.subscription(10, **options)))
+    events = s.subscription(10, **options)
+    return lambda: list(islice(events, 10))
 
 
 def _ack_with_effect(delivery):
@@ -184,14 +198,14 @@ CLIENT = {
     "cancel: retries": lambda s: p(s.db.cancel, T, s.fired()[0], retries=True),
     "reschedule": lambda s: p(s.db.reschedule, T, s.pending()[0], at=FAR_MS),
     "cancel_where: queued": lambda s: p(s.db.cancel_where, T, key=s.key(), queued=True),
-    "pending": lambda s: _first(p(s.db.pending, T)),
-    "pending: key": lambda s: _first(p(s.db.pending, T, key=s.key())),
+    "pending": lambda s: _first(s.db.pending, T),
+    "pending: key": lambda s: _first(s.db.pending, T, key=s.key()),
     "count_pending": lambda s: p(s.db.count_pending, T),
     "count_pending: key": lambda s: p(s.db.count_pending, T, key=s.key()),
     "erasure_status": lambda s: p(s.db.erasure_status, T),
-    "replay": lambda s: _first(p(s.db.replay, T)),
-    "replay: by time": lambda s: _first(p(s.db.replay, T, by="published")),
-    "replay: key": lambda s: _first(p(s.db.replay, T, key=s.key())),
+    "replay": lambda s: _first(s.db.replay, T),
+    "replay: by time": lambda s: _first(s.db.replay, T, by="published"),
+    "replay: key": lambda s: _first(s.db.replay, T, key=s.key()),
     "consume": lambda s: p(_join, s, s.group()),
     "receive": _receive,
     "receive: keyed": p(_receive, mode="keyed"),
@@ -215,10 +229,10 @@ CLIENT = {
     "resume_group": lambda s: p(s.db.resume_group, T, G),
     "update_group": lambda s: p(s.db.update_group, T, s.group(), rate=5),
     "reset_group": lambda s: p(s.db.reset_group, T, s.group(), to="earliest"),
-    "group_events": lambda s: _first(p(s.db.group_events, T, G)),
+    "group_events": lambda s: _first(s.db.group_events, T, G),
     "retry_now": lambda s: p(s.db.retry_now, T, G),
     "retry_now: ids": lambda s: p(s.db.retry_now, T, G, ids=["unknown"]),
-    "dlq.list": lambda s: _first(p(s.db.dlq.list, T)),
+    "dlq.list": lambda s: _first(s.db.dlq.list, T),
     "dlq.inspect": lambda s: p(s.db.dlq.inspect, T, s.letter()),
     "dlq.retry": lambda s: p(s.db.dlq.retry, T, ids=[s.letter()]),
     "dlq.redrive": lambda s: p(s.db.dlq.redrive, T, ids=[s.letter()]),
