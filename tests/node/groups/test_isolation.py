@@ -115,3 +115,19 @@ async def test_a_reset_frees_the_worker_of_an_isolated_event(node, db):
         await db.publish_many("t", jobs([LONG_S] * 2))
         await trio.sleep(1)
         assert len(fleet.starts) == 3
+
+
+async def test_a_worker_goes_on_after_its_isolated_event_has_run_through_a_split(node, db):
+    await db.publish_many("t", jobs([10], "killed"))
+    for _ in range(2):
+        await crash(node, 1, after_s=20)
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await trio.sleep(2)
+        assert "killed0" in fleet.starts
+        await db.split_topic("t", 2)
+        await trio.sleep(10)
+        await db.publish_many("t", jobs([1] * 8))
+        await trio.sleep(5)
+        assert len(fleet.starts) == 9

@@ -199,12 +199,16 @@ class Group:
             self.slot_keeper = None
         if self.overtaking is not None:
             self.overtaking.close()
-        isolation.forget(self.queue, self.pool)
-        self.pool.forget(self.host.wake)
+        self._leave_pool()
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
         if self.gate is not None:
             self.gate.detach(self.queue, moves=moves)
+
+    def _leave_pool(self) -> None:
+        """Stop waiting for the pool's members, and keeping them free for isolated events."""
+        isolation.forget(self.queue, self.pool)
+        self.pool.forget(self.host.wake)
 
     def awaits_former(self) -> bool:
         """Tell whether any of the `former` members still has a lease, and forget them if not.
@@ -395,7 +399,7 @@ class Group:
         for member in self.former:
             self._take_back(member, Need.ALL)
         if pool is not self.pool:
-            self.pool.forget(self.host.wake)
+            self._leave_pool()
         self.pool = pool
         self.owner = pool.sole if self.mode == "ordered" else None
         self.joined = joined
