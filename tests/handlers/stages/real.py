@@ -61,6 +61,8 @@ class RealMachine:
     def __init__(self, stage, name):
         self.name = name
         self.workers = 1
+        #: The most workers that it has served with.
+        self._most_workers = 1
         self.release = ""
         kafka_port = free_ports(4)[0]
         self.kafka = "127.0.0.1", kafka_port
@@ -97,6 +99,7 @@ class RealMachine:
         with trio.move_on_after(_READY_S):
             try:
                 await self.process.serving()
+                self._most_workers = max(self._most_workers, self.workers)
             except NodeDied as error:
                 problem = str(error)[-500:]
         self._keeper = trio.CancelScope()
@@ -173,7 +176,8 @@ class RealMachine:
 
     @contextmanager
     def busy_port(self):
-        workers = max(1, len(self._pids()) - 1) if self.process.running else self.workers
+        """Take the port of a worker that would be added, but not of one that is restarting."""
+        workers = max(self._most_workers, len(self._pids()) - 1)
         with ExitStack() as stack:
             with suppress(OSError):  # The worker has just taken it.
                 stack.enter_context(socket.create_server(("127.0.0.1", self._port + workers + 1)))
