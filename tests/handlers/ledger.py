@@ -64,6 +64,11 @@ class Ledger:
         has_left = any(one.left_s < self._history.end_s for one in self._celery_lives)
         return has_left or bool(self.possible_changes(job, inf, "undo", "revoke"))
 
+    def lost_by_kills(self, group):
+        """Return how many jobs may have been acked, and then lost by a kill before they started."""
+        killed = [one.plan for one in self._history.lives if one.group is group and one.was_killed]
+        return sum(one.concurrency for one in killed if one.acks_early)
+
     def must_store(self, job, begin_s, end_s):
         publish = self._history.publishes[job]
         is_acked = publish.acked_s <= begin_s and self.is_kept(

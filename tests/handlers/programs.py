@@ -66,6 +66,11 @@ class Consumer:
         return self.options.get("concurrency", 16 if self.kind == "webhook" else 1)
 
     @property
+    def acks_early(self):
+        """Whether it acks a task before it starts it, as Celery does by default."""
+        return self.kind == "celery" and not self.options.get("acks_late")
+
+    @property
     def timeout_s(self):
         return self.options.get("timeout", {"webhook": 30, "pull": inf}.get(self.kind, 300))
 

@@ -187,6 +187,44 @@ def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_brok
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("busy_s", "is_broken"), [(50, False), (1, True)])
+def test_only_a_busy_worker_may_leave_while_it_waits_to_run_a_job_alone(busy_s, is_broken):
+    killed, other = Job("k.0", "k", 5), Job("l.2", "l", busy_s)
+    starts = [(killed, 0, 1), (killed, 1, 2), (other, 0), (B, 20, 3), (killed, 20.2, 3)]
+    program, history = case(starts, workers=4)
+    history.lives[0].plan = Consumer("async", {"concurrency": 2})
+    history.lives[0].left_s = history.lives[3].joined_s = 20
+    history.publishes[B].called_s = history.publishes[B].acked_s = history.publishes[B].due_s = 3
+    for call in history.calls[:2]:
+        call.life.was_killed = call.has_failed = True
+        call.life.left_s = call.end_s = call.start_s + 1
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("doubled", "is_broken"), [([A], False), ([A, B], True)])
+def test_a_celery_worker_that_stops_stores_one_task_again_for_each_slot(doubled, is_broken):
+    starts = [(job, 10 + n) for n, job in enumerate(doubled * 2)]
+    reset = [Span("reset", (0,), 5, 5.1)]
+    program, history = case(starts, kind="celery", workers=2, spans=reset)
+    history.lives[1].left_s = 1
+    assert ("no_needless_repeat" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("lost", "is_broken"), [([A], False), ([A, B], True)])
+def test_a_lag_may_lack_one_task_for_each_slot_of_a_killed_celery_worker(lost, is_broken):
+    program, history = case([], kind="celery", unstarted=lost, **reading("lags", {"g": 0}))
+    history.lives[0].was_killed = True
+    assert ("lags_are_exact" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("upcoming", "is_broken"), [(2, False), (3, True)])
+def test_a_rescheduled_event_is_upcoming_at_both_of_its_times(upcoming, is_broken):
+    changes = [Change("reschedule", TIMER, 1, 1.1, "rescheduled")]
+    counts = reading("statistics", (1, upcoming))
+    program, history = case([], unstarted=[TIMER], changes=changes, **counts)
+    assert ("counts_are_exact" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("took_s", "is_broken"), [(3, False), (7, True)])
 def test_a_thawed_producer_may_wait_briefly(took_s, is_broken):
     program, history = case([])

@@ -23,9 +23,7 @@ def every_job_is_done(view):
     """Each job has a successful call, or has rightly become a dead letter."""
     dead = {pair for one in view.history.read("dead letters") for pair in one.value}
     owed = view.around.ledger.owed_to(view.group)
-    # By default, Celery acks a task before it starts it. A kill can then lose one for each slot.
-    early = [one for one in view.lives if one.plan.kind == "celery" and one.was_killed]
-    losses = sum(one.plan.concurrency for one in early if not one.plan.options.get("acks_late"))
+    losses = view.around.ledger.lost_by_kills(view.group)
     for job in (one for one in view.history.publishes if one in owed):
         calls = view.by_job.get(job, ())
         if any(map(_may_have_succeeded, calls)):
@@ -78,12 +76,21 @@ def never_expired(view):
 def no_needless_repeat(view):
     if "fetch" in view.group.kinds:
         return
+    # A Celery worker that stops, or meets a restore, sends again what it has acked and not started.
+    # After a reset, such a task runs both as itself and as its copy.
+    copies = sum(
+        one.plan.concurrency * (len(view.around.restores) + (one.left_s < view.history.end_s))
+        for one in view.lives
+        if one.plan.acks_early
+    )
     for job, calls in view.by_job.items():
         # After a reset, a dead letter that was retried runs both as itself and as its retry.
         is_doubled = job.then in {"reject", "crash"} and view.history.periods_of("retry_letters")
         for earlier, later in () if is_doubled and view.rewinds else pairwise(calls):
             is_rewound = overlap(widened(view.rewinds, _SPREAD_S), earlier.start_s, later.start_s)
-            if not (earlier.has_failed or is_rewound or view.may_have_lost_lease(earlier)):
+            if earlier.has_failed or is_rewound or view.may_have_lost_lease(earlier):
+                continue
+            if not overlap(view.resets, 0, earlier.start_s) or (copies := copies - 1) < 0:
                 text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
                 steps = view.around.steps_during(earlier.start_s, later.start_s)
                 yield text, *view.about(later), *steps
@@ -199,7 +206,7 @@ def _held_until_s(view, call):
     if view.around.ledger.possible_changes(call.job, call.end_s, "erase"):
         return call.start_s
     plan = call.life.plan
-    if plan.kind == "celery" and not plan.options.get("acks_late"):
+    if plan.acks_early:
         return call.start_s
     if plan.kind == "webhook" and view.around.ledger.stops(call.job):
         return call.end_s - view.around.transit_s  # The endpoint notices the close a moment later.

@@ -107,11 +107,13 @@ def counts_are_exact(around):
                 "pending",
                 *tags,
             )
-        # Cancelled and moved events still count as upcoming at their first time.
+        # Cancelled and rescheduled events still count as upcoming at their former times.
         timers = [job for job in around.history.publishes if job.after_s and not job.is_side]
         after = ["after a split"] * overlap(around.splits, 0, reading.end_s)
         most = len(may | {job.name for job in timers})
-        most += sum(len(around.ledger.possible_changes(job, inf, "undo")) for job in timers)
+        changes = around.ledger.possible_changes
+        most += sum(len(changes(job, inf, "undo")) for job in timers)
+        most += sum(len(changes(job, reading.end_s, "reschedule")) for job in timers)
         if upcoming is not None and not len(must) <= upcoming <= most:
             yield (
                 f"{upcoming} events are upcoming {at}, not {len(must)} to {most}",
@@ -139,9 +141,10 @@ def lags_are_exact(around):
             ]
             most = inf if overlap(schedules, 0, reading.end_s) else len(stored)
             lag = reading.value.get(group.name)
-            if lag is not None and not len(waiting) <= lag <= most:
+            least = len(waiting) - around.ledger.lost_by_kills(group)
+            if lag is not None and not least <= lag <= most:
                 text = f"the lag of {group.name} is {lag} at {reading.begin_s:.3f}"
-                yield f"{text}, not {len(waiting)} to {most}", *around.about(*history.publishes)
+                yield f"{text}, not {least} to {most}", *around.about(*history.publishes)
 
 
 def stories_are_found(around):

@@ -135,7 +135,7 @@ def _free_periods(view, life):
     """Return when a worker had a free slot."""
     own = [one for one in view.calls if one.life is life]
     busy = at_least(life.plan.concurrency, [(one.start_s - 0.1, one.end_s) for one in own])
-    holes = union([*busy, *life.stalls, *_isolating(view, own)])
+    holes = union([*busy, *life.stalls, *_isolating(view, own), *_in_vain(view, life, own)])
     return without(life.joined_s, min(life.left_s, view.history.end_s), holes)
 
 
@@ -155,6 +155,16 @@ def _isolating(view, calls):
             since_s = max(previous_s, crashes[-1].life.left_s)
             previous_s = min(call.end_s, call.start_s + 2 * longest_s + 5)
             yield since_s, previous_s  # It first waits until the worker's other calls have ended.
+
+
+def _in_vain(view, life, calls):
+    """Yield when a worker waited for its last calls to end to run a job alone, but left before."""
+    begins = [one.start_s for one in calls if one.start_s < life.left_s <= one.end_s]
+    killed = [one for one in view.lives if one.was_killed and one.left_s < life.left_s]
+    for own in view.by_job.values() if begins and len(killed) > 1 else ():
+        earlier = [one for one in own if one.start_s < life.left_s]
+        if earlier and earlier[-1].has_failed and earlier[-1].life in killed:
+            yield max(earlier[-1].life.left_s, min(begins)), life.left_s
 
 
 def _missed_s(view, life):
