@@ -307,7 +307,8 @@ class InboundHandshake:
                 f"node {self.peer} of cluster {self._claimant} knows node {self._me.node_id} by"
                 f" another data directory: {self._me.advice}"
             )
-            raise Displaced(Refusal.ADDRESS, text, answer=self._verdict(Refusal.ADDRESS, text))
+            answer = self._verdict(Refusal.ADDRESS, text)
+            raise Displaced(Refusal.ADDRESS, text, answer=answer, proven=True)
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)
