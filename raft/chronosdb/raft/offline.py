@@ -18,6 +18,7 @@ from chronosdb.raft.disk.store import Store
 from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.machine.state import ClusterState
 from chronosdb.raft.machine.view import ClusterView, WebhookRecord
+from chronosdb.raft.unpacking import unpack
 
 _EMPTY_ENTRY: Final = b"\x01"
 #: Log indexes are generations of schedules and groups, and versions that clients compare. The old
@@ -38,7 +39,7 @@ def decode_view(image: bytes, name: str) -> ClusterView:
     """Decode serialized metadata. If it is invalid, raise StorageCorruptError citing `name`."""
     state = ClusterState()
     try:
-        state.restore(msgpack.unpackb(image))
+        state.restore(unpack(image))
     except (ValueError, TypeError) as error:
         raise StorageCorruptError(f"cannot decode the metadata in {name}: {error}") from error
     return state.view

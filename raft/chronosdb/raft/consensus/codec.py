@@ -11,6 +11,8 @@ from typing import TypeAlias
 
 import msgpack
 
+from chronosdb.raft.unpacking import unpack
+
 _Call: TypeAlias = tuple[int, tuple[bytes]]
 _UNREADABLE: _Call = (0, (b"",))
 
@@ -24,7 +26,7 @@ def dumps(call: _Call) -> bytes:
 def loads(data: bytes) -> _Call:
     """Decode a replicated method call; return an empty command if the data is malformed."""
     try:
-        match msgpack.unpackb(data):
+        match unpack(data):
             case [0, [bytes(blob)]]:
                 return (0, (blob,))
     except ValueError:  # the base class of msgpack's errors

@@ -10,6 +10,7 @@ import msgpack
 from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.errors import StorageCorruptError
+from chronosdb.raft.unpacking import unpack
 
 MAGIC = b"CHRONBAL"
 VERSION = 1
@@ -41,7 +42,7 @@ class HardState:
         """Load the hard state; raise StorageCorruptError if it is corrupt."""
         payload = unseal(MAGIC, VERSION, storage.read_file(path), path)
         try:
-            plain = msgpack.unpackb(payload)
+            plain = unpack(payload)
         except (ValueError, TypeError) as error:  # msgpack's own errors all derive from these
             raise StorageCorruptError(f"{path}: the Raft term and vote are corrupt") from error
         match plain:

@@ -15,6 +15,7 @@ from chronosdb.raft.disk.sealed import seal, unseal
 from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
+from chronosdb.raft.unpacking import unpack
 
 MAGIC = b"CHRONSNP"
 VERSION = 1
@@ -71,7 +72,7 @@ def decode_snapshot(image: bytes, path: str) -> Snapshot:
     """Decode a snapshot file; raise StorageCorruptError if it is invalid."""
     payload = unseal(MAGIC, VERSION, image, path)
     try:
-        state, newest, older, voters = msgpack.unpackb(payload)
+        state, newest, older, voters = unpack(payload)
         return Snapshot(state, Entry(*newest), Entry(*older), tuple(voters))
     except (ValueError, TypeError) as error:
         raise StorageCorruptError(f"{path}: the content is not a snapshot") from error

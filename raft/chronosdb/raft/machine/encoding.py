@@ -58,6 +58,7 @@ from chronosdb.raft.machine.commands import (
     UpdateGroup,
     UpdateTopic,
 )
+from chronosdb.raft.unpacking import unpack
 
 SCHEMA = 1
 
@@ -213,7 +214,7 @@ def _argument(op: str, kind: _Kind, plain: Any) -> Any:
 
 def _unpacked(blob: bytes) -> object:
     try:
-        plain: object = msgpack.unpackb(blob)
+        plain: object = unpack(blob)
     except (ValueError, OverflowError) as error:  # msgpack's own errors all derive from ValueError
         raise UnsupportedCommandError("the command is not valid msgpack") from error
     return plain
