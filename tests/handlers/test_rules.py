@@ -189,7 +189,8 @@ def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_brok
 
 @pytest.mark.parametrize(("busy_s", "is_broken"), [(50, False), (1, True)])
 def test_only_a_busy_worker_may_leave_while_it_waits_to_run_a_job_alone(busy_s, is_broken):
-    killed, other = Job("k.0", "k", 5), Job("l.2", "l", busy_s)
+    killed = Job("k.0", "k", 5)
+    other = Job("l.2", "l", busy_s)
     starts = [(killed, 0, 1), (killed, 1, 2), (other, 0), (B, 20, 3), (killed, 20.2, 3)]
     program, history = case(starts, workers=4)
     history.lives[0].plan = Consumer("async", {"concurrency": 2})
