@@ -102,6 +102,12 @@ def finished(result):
     return reaches(result, "SUCCESSFUL", "FAILED")
 
 
+def runs_in(folder):
+    """Return how often `hold` has started. Its file exists a moment before it has the count."""
+    path = folder / "runs"
+    return len(path.read_text()) if path.exists() else 0
+
+
 def does_not_exist():
     return pytest.raises(import_module(f"{FRAMEWORK}.exceptions").TaskResultDoesNotExist)
 
@@ -214,7 +220,7 @@ def test_a_finished_task_that_is_delivered_again_does_not_run(jobs, site, db, tm
         finished(jobs.hold.enqueue(str(tmp_path)))
         db.reset_group(topic, "django", to="earliest", force=True)
         until(lambda: db.group(topic, "django").lag == 0)
-    assert (tmp_path / "runs").read_text() == "x"
+    assert runs_in(tmp_path) == 1
 
 
 def enqueue_unknown_task(jobs, site, db, **options):
@@ -252,9 +258,9 @@ def test_a_task_that_no_worker_has_ends_as_a_dead_letter(jobs, bare, db):
 def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site, tmp_path):
     result = jobs.hold.enqueue(str(tmp_path))
     with site.worker():
-        until((tmp_path / "runs").exists)
+        until(lambda: runs_in(tmp_path) == 1)
     with site.worker() as second:
-        until(lambda: (tmp_path / "runs").read_text() == "xx")
+        until(lambda: runs_in(tmp_path) == 2)
         second.process.terminate()
         until(lambda: "stopping" in second.output)
         (tmp_path / "go").touch()
@@ -284,7 +290,7 @@ async def test_a_task_that_outlives_its_node_runs_once(jobs, bare, tmp_path, con
         bare.server = node.address
         with bare.configured(), bare.worker("--concurrency", concurrency) as worker:
             result = jobs.hold.enqueue(str(tmp_path))
-            until((tmp_path / "runs").exists)
+            until(lambda: runs_in(tmp_path) == 1)
             await node.kill()
             await node.start()
             topic = f"{bare.prefix}.default"
@@ -295,7 +301,7 @@ async def test_a_task_that_outlives_its_node_runs_once(jobs, bare, tmp_path, con
             assert finished(result).status == "SUCCESSFUL"
             until(lambda: db.groups(topic)[0].lag == 0)
             await worker.stop()
-    assert (tmp_path / "runs").read_text() == "x"
+    assert runs_in(tmp_path) == 1
 
 
 @pytest.mark.soak
