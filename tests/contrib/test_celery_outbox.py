@@ -20,7 +20,7 @@ from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
 from tests.contrib.celery_support import Site, close_clients, result_of, until
 from tests.contrib.conftest import running_node
-from tests.process.harness import free_port
+from tests.process.harness import free_port, now_ms
 
 pytestmark = pytest.mark.slow
 
@@ -94,8 +94,16 @@ def test_a_task_for_an_exchange_reaches_every_bound_queue(
             assert event.json()["headers"]["argsrepr"] == "[2]"
 
 
-def test_a_burst_that_waited_past_its_time_is_still_one_task(sql, server, name, tmp_path):
-    with Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app:
+def test_a_burst_that_waited_past_its_time_is_still_one_task(
+    sql, server, name, tmp_path, monkeypatch
+):
+    called_ms = now_ms()
+    with (
+        Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app,
+        monkeypatch.context() as patch,
+    ):
+        # All calls precede the first task's time, however long their commits take.
+        patch.setattr("chronosdb.contrib.outbox.table._now_ms", lambda: called_ms)
         for number in range(3):
             with sql, through_outbox(sql):
                 app.send_task("remind", [number], countdown=1, task_id="own")

@@ -440,9 +440,12 @@ def test_a_row_can_keep_an_event_or_limit_its_wait(db, dsn, table, name):
     assert db.get(name, "a").schedule_ts <= now_ms() + 3_600_000
 
 
-def test_a_burst_that_waited_in_the_table_is_one_burst(db, name, dsn, table):
-    due = {"at": now_ms() + 1000}
-    with committed(dsn) as connection:
+def test_a_burst_that_waited_in_the_table_is_one_burst(db, name, dsn, table, monkeypatch):
+    called_ms = now_ms()
+    due = {"at": called_ms + 1000}
+    with committed(dsn) as connection, monkeypatch.context() as patch:
+        # All calls precede the due time, however long they take.
+        patch.setattr("chronosdb.contrib.outbox.table._now_ms", lambda: called_ms)
         for text in "abc":
             outbox.publish(
                 connection, name, f"keep {text}", message_id="k", **due, if_pending="keep"
