@@ -114,6 +114,7 @@ def test_a_backlog_is_taken_in_order_of_priority(connection, maximum):
     for _ in range(45):
         taken.append((message := receiver.next()).payload)
         time.sleep(0.01)  # The work, during which the client's buffer is refilled.
+        connection.transport.broker().db.ping()  # A node that stalls refills nothing.
         message.ack()
     assert taken == sorted(taken, reverse=bool(maximum))
 
