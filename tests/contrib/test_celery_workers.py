@@ -85,8 +85,12 @@ def test_a_task_that_is_rescheduled_runs_at_its_new_time(shop, db):
 
 
 @pytest.mark.parametrize("countdown", [0, 0.1])
-def test_a_task_retries_under_its_id(shop, name, countdown):
-    assert result_of(shop.send("flaky", name, countdown)) == 2
+def test_a_task_retries_under_its_id(shop, db, name, countdown):
+    task = shop.send("flaky", name, countdown)
+    # The result may not tell: Celery can store RETRY after a quick SUCCESS.
+    until(lambda: len(shop.times(name)) >= 3)
+    sent = [event.json()["headers"] for event in db.replay("celery")]
+    assert [one["retries"] for one in sent if one["id"] == task.id] == [0, 1, 2]
     first, second, third = shop.times(name)
     assert min(second - first, third - second) >= countdown
 
