@@ -13,6 +13,7 @@ import trio
 from chronosdb.client import connect
 from tests.contrib.django_site import FRAMEWORK, write_site
 from tests.process.programs import Program
+from tests.support.waiting import until
 from tests.tidy.doc_runner import ADDRESS, Step, steps
 from tests.tidy.repository import read
 
@@ -59,8 +60,12 @@ async def test_the_django_example_runs_with_tracing(server, tmp_path):
             now, _ = [
                 event async for event in db.replay("django.default") if "traceparent" in event.meta
             ]
-            result = await db.get("django_results", now.message_id)
-            assert result.json()["return_value"] == "reminded of order 7"
+
+            async def returned():
+                return (await db.get("django_results", now.message_id)).json()["return_value"]
+
+            # The result reaches its topic only after the worker's transaction has returned.
+            assert await until(returned) == "reminded of order 7"
             assert await db.count_pending("django.default", start=now.schedule_ts + 10**9) == 1
         producer = now.meta["traceparent"].split("-")[2]
         assert producer in application.output
