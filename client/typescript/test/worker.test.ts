@@ -257,7 +257,11 @@ describe("a worker", { concurrency: true }, () => {
     await db.publish(topic, { id: "a", json: 1 });
     const { open, opened } = gate();
     const started: string[] = [];
-    db.worker(topic, "g", ({ id }) => started.push(id) && opened, { concurrency: 2 });
+    // A renewal between the reset and the second delivery would rightly end the call's lease.
+    const cable = await Cable.lay();
+    cable.swallows = "extend";
+    const far = await client(t, cable.url);
+    far.worker(topic, "g", ({ id }) => started.push(id) && opened, { concurrency: 2 });
     await until(() => started.length);
     await resetGroup(topic, "earliest");
     await db.publish(topic, { id: "b", json: 1 });
