@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 
 import anyio
 import pytest
@@ -105,14 +106,14 @@ def test_due_time_zero_is_printed_as_the_epoch(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().out == "1970-01-01T00:00:00.000Z  0/3  zero  now\n"
 
 
-@pytest.mark.long
 def test_follow_resumes_after_an_outage_longer_than_the_timeout(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, clock: MockClock
 ) -> None:
+    monkeypatch.setattr(anyio, "run", partial(anyio.run, backend_options={"clock": clock}))
 
     @asynccontextmanager
     async def restarted(_addresses: str, *, timeout: float) -> AsyncIterator[Client]:  # noqa: ASYNC109
-        async with broker(MockClock()) as node, node.library(timeout_s=timeout) as db:
+        async with broker(clock) as node, node.library(timeout_s=timeout) as db:
             await db.create_topic("orders", 2)
             for name in "abc":
                 await db.publish("orders", b"", message_id=name)
