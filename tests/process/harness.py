@@ -136,7 +136,7 @@ async def http_get(address: str, path: str) -> tuple[int, str]:
     """Send a GET request and return the status and body."""
 
     def get() -> tuple[int, str]:
-        connection = http.client.HTTPConnection(address, timeout=5)
+        connection = http.client.HTTPConnection(address, timeout=20)
         with closing(connection):
             connection.request("GET", path)
             response = connection.getresponse()

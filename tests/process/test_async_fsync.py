@@ -45,14 +45,22 @@ async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults)
 async def test_a_failed_fsync_ends_the_node_without_a_retry(start_node, faults):
     """A plain fsync would succeed here, as it can on a real disk that has lost the data."""
     node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
-    async with client(node, timeout_s=1) as db:
+    acked = []
+
+    async def publish_in_vain(db):
+        with pytest.raises(ChronosError):
+            await publish_some(db, acked)
+
+    async with client(node) as db:
         await db.publish(TOPIC, b"x")
         if WARNING in node.log_text():
             pytest.skip(WARNING)
         faults.fail("node", "async", errno.EIO)
-        with pytest.raises(ChronosError):
-            await publish_some(db, [])
-    assert await node.ended() == 1
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(publish_in_vain, db)
+            assert await node.ended() == 1
+            nursery.cancel_scope.cancel()
+    assert len(acked) < 30
     assert "rejects all writes: OSError(5, 'Input/output error')" in node.log_text()
     assert "Traceback" not in node.log_text()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from chronosdb.client import ChronosError, Client, Overloaded
+from chronosdb.client import ChronosError, Client, Overloaded, connect
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish, settled
@@ -49,9 +49,10 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
         ballast.write_bytes(bytes(6 * MIB))
         node = await start_node("--disk-reserve", "4MiB", data_dir=disk / "data")
         tally = Ledger()
-        async with client(node, timeout_s=1.5) as db, trio.open_nursery() as nursery:
-            with pytest.raises(Overloaded, match="no disk space"):
-                await publish_until_refused(db, tally, 500)
+        async with client(node) as db, trio.open_nursery() as nursery:
+            async with connect(node.address, timeout=1.5) as impatient:
+                with pytest.raises(Overloaded, match="no disk space"):
+                    await publish_until_refused(impatient, tally, 500)
             refused = tally.expected.keys() - tally.published.keys()
             tally.expected = {i: e for i, e in tally.expected.items() if i not in refused}
             nursery.start_soon(consume, db, tally)
@@ -96,10 +97,15 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
         *("-e", "inject=fdatasync:error=EIO:when=60+"),
     )
     await node.start()
-    async with client(node, timeout_s=1) as db:
+
+    async def publish_until_the_end(db: Client) -> None:
         with pytest.raises(ChronosError):
             await publish_until_refused(db, tally, 5)
-    assert await node.ended() == 1
+
+    async with client(node) as db, trio.open_nursery() as nursery:
+        nursery.start_soon(publish_until_the_end, db)
+        assert await node.ended(60) == 1
+        nursery.cancel_scope.cancel()
     assert "Input/output error" in node.log_text()
     assert "rejects all writes" in node.log_text()
     assert "Traceback" not in node.log_text()

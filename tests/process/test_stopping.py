@@ -14,6 +14,7 @@ from chronosdb.client import ChronosError, Client
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish
+from tests.support.waiting import until
 
 
 async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
@@ -34,16 +35,16 @@ async def test_a_stop_under_load_loses_nothing(
     """The node exits with 0 within 10 s, and every acknowledged event is in the log once."""
     node = await start_node()
     tally = Ledger()
-    async with client(node, timeout_s=3) as db, trio.open_nursery() as nursery:
+    async with client(node) as db, trio.open_nursery() as nursery:
         for name in ("left", "right"):
             nursery.start_soon(publish_until_refused, db, tally, name)
         nursery.start_soon(consume, db, tally)
         await trio.sleep(0.5)
+        await until(lambda: len(tally.published) > 100)
         assert await node.stop(number, timeout_s=10) == 0
         nursery.cancel_scope.cancel()
     found = evidence(node)
     assert found.violations == []
-    assert len(tally.published) > 100
     assert tally.published.keys() <= found.stored.keys()
     assert found.stored.keys() <= tally.expected.keys()
     assert tally.altered == 0

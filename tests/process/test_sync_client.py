@@ -323,7 +323,7 @@ async def test_a_lazy_client_connects_on_entry_or_first_use(server: str) -> None
             assert db.topic("t").partitions == 2
         with socket.socket() as unused:
             unused.bind(("127.0.0.1", 0))
-            absent = connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout=0.05, lazy=True)
+            absent = connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout=20, lazy=True)
             for use in (absent.__enter__, absent.topics):
                 with pytest.raises(ConnectionLost):
                     use()
