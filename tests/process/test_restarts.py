@@ -77,6 +77,17 @@ def tally_due(tally: Ledger) -> int:
     return due_ms
 
 
+async def sleep_without_stalls(seconds: int) -> int:
+    """Sleep while the host runs for `seconds`, and return how many ms it stalled in between."""
+    stalled_ms = 0
+    for _ in range(seconds * 20):
+        began_ms = now_ms()
+        await trio.sleep(0.05)
+        if (took_ms := now_ms() - began_ms) > 100:
+            stalled_ms += took_ms
+    return stalled_ms
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts", [2, soak(20)])
 async def test_pending_events_survive_restarts(start_node: StartNode, restarts: int) -> None:
@@ -97,11 +108,11 @@ async def test_pending_events_survive_restarts(start_node: StartNode, restarts: 
         nursery.start_soon(consume, db, tally)
         await trio.sleep(0.5)
         fresh_ms = now_ms()
-        await trio.sleep(2)
+        stalled_ms = await sleep_without_stalls(2)
         nursery.cancel_scope.cancel()
     fresh = [receipt for receipt in tally.first.values() if receipt.due_ms > fresh_ms]
     assert len(fresh) >= 3
-    assert all(0 <= receipt.late_ms < PUNCTUAL_MS for receipt in fresh)
+    assert all(0 <= receipt.late_ms < PUNCTUAL_MS + stalled_ms for receipt in fresh)
     delivered = sorted(receipt.due_ms for receipt in tally.first.values())
     assert delivered == [first_ms + n * 500 for n in range(len(delivered))]
     assert await node.stop() == 0
