@@ -10,7 +10,7 @@ from typing import Protocol
 import pytest
 
 from bench import node_process
-from tests.process.harness import NodeProcess
+from tests.process.harness import NodeProcess, free_port
 
 
 class StartNode(Protocol):
@@ -43,6 +43,8 @@ async def start_node(tmp_path: Path) -> AsyncIterator[StartNode]:
                 (*http, *options),
                 wrapper=wrapper,
             )
+            # A reserved port, which no other process is given while the node restarts.
+            node.address = f"127.0.0.1:{free_port()}"
             await stack.enter_async_context(node)
             await node.start()
             return node

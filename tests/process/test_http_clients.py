@@ -11,6 +11,7 @@ import httpx
 import pytest
 import trio
 
+from tests.process.harness import free_port
 from tests.process.test_dashboard import CHROMIUM, FLAGS, act
 from tests.process.test_http_api import ROOT, client, serving
 from tests.support.waiting import until
@@ -63,9 +64,7 @@ async def test_the_shell_examples_combine(tmp_path):
 @asynccontextmanager
 async def nginx(directory, locations):
     """Run nginx on a free port, and yield its URL."""
-    with trio.socket.socket() as probe:
-        await probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     (directory / "nginx.conf").write_text(NGINX_CONF % (port, locations))
     command = [NGINX, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
     async with trio.open_nursery() as nursery:
