@@ -2,6 +2,8 @@
 
 import json
 import random
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 import trio
@@ -15,7 +17,12 @@ FLAGS = ("--http", "off", "--erasure-delay", "1s", "--checkpoint-interval", "100
 
 
 def holders(directory):
-    return [path for path in directory.rglob("*") if path.is_file() and CANARY in path.read_bytes()]
+    found = []
+    for path in filter(Path.is_file, directory.rglob("*")):
+        with suppress(FileNotFoundError):  # The nodes are running, and delete files.
+            if CANARY in path.read_bytes():
+                found.append(path)
+    return found
 
 
 async def fill(db):

@@ -24,9 +24,10 @@ from chronosdb.client import Worker
 worker = Worker(grace=20)
 
 @worker.handler("jobs", group="g", timeout=float(os.environ.get("TIMEOUT", 60)))
-def job(seconds: float):
+def job(event, seconds: float):
     print(f"begin {os.getpid()}\\n", end="")
-    ctypes.PyDLL(None).usleep(int(seconds * 1e6))  # Keeps the GIL.
+    if event.attempt == 1:
+        ctypes.PyDLL(None).usleep(int(seconds * 1e6))  # Keeps the GIL.
     print("end\\n", end="")
 """
 
@@ -80,7 +81,7 @@ async def test_processes_are_replaced_and_drain_on_a_signal_to_the_group(site) -
     await db.create_topic("jobs")
     with start("app --processes 2") as worker:
         await worker.prints("handles jobs", 2)
-        await db.publish("jobs", b"0.5")
+        await db.publish("jobs", b"600")
         await worker.prints("begin")
         os.kill(int(re.findall(r"begin (\d+)", worker.output)[0]), signal.SIGKILL)
         await worker.prints("handles jobs", 3)
@@ -143,7 +144,7 @@ async def test_a_call_that_keeps_the_gil_outlasts_the_ack_and_idle_timeouts(star
     (tmp_path / "app.py").write_text(APPLICATION)
     async with connect(node.address) as db:
         await db.create_topic("jobs", ack_timeout_ms=500, max_attempts=1)
-        await db.publish_many("jobs", [Event(payload=b"4"), Event(payload=b"0")])
+        await db.publish_many("jobs", [Event(payload=b"6"), Event(payload=b"0")])
         with Program(tmp_path, node.address, "chronos", "worker", "app") as worker:
             await worker.prints("begin")
             await trio.sleep(3)
