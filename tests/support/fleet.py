@@ -44,7 +44,8 @@ async def fleet_of(machine):
         yield Fleet(machine, stack)
 
 
-def jobs(seconds, prefix=""):
+def jobs(seconds, prefix="", **fields):
     return [
-        Event(payload=str(one).encode(), message_id=f"{prefix}{n}") for n, one in enumerate(seconds)
+        Event(payload=str(one).encode(), message_id=f"{prefix}{n}", **fields)
+        for n, one in enumerate(seconds)
     ]

@@ -5,6 +5,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from chronosdb.wire import partition_for
 from tests.support.fleet import LONG_S, fleet_of, jobs
 
 
@@ -129,5 +130,26 @@ async def test_a_worker_goes_on_after_its_isolated_event_has_run_through_a_split
         await db.split_topic("t", 2)
         await trio.sleep(10)
         await db.publish_many("t", jobs([1] * 8))
+        await trio.sleep(5)
+        assert len(fleet.starts) == 9
+
+
+async def test_a_worker_goes_on_after_its_isolated_event_has_changed_its_leader(nodes):
+    # The leader keeps another partition, so that the workers stay subscribed to it.
+    partition = partition_for(b"k", b"", 6)
+    first = (await nodes.topic(partitions=6)).leaders[partition]
+    second = "n1" if first != "n1" else "n2"
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        await db.publish_many("t", jobs([10], "killed", key="k"))
+        for _ in range(2):
+            await crash(nodes, 1, after_s=20)
+        for _ in range(2):
+            await fleet.add()
+        await trio.sleep(2)
+        assert "killed0" in fleet.starts
+        for leader in (second, first):
+            await db.cluster.transfer(leader, topic="t", partition=partition)
+            await trio.sleep(5)
+        await db.publish_many("t", jobs([1] * 8, key="k"))
         await trio.sleep(5)
         assert len(fleet.starts) == 9
