@@ -70,6 +70,14 @@ async def test_events_that_kill_workers_are_dead_lettered_alone(
         assert await outcome(db) == (0, ["3", "5"])
 
 
+async def test_the_buffer_of_a_crashed_worker_is_cancelled_as_a_retry(autojump_clock):
+    async with queue(autojump_clock, 2) as (node, db):
+        assert await crashes(node, {"0"})
+        assert (await db.cancel("t", "1", queued=True)).outcome == "already_fired"
+        assert (await db.cancel("t", "1", retries=True)).outcome == "partly_cancelled"
+        assert await outcome(db) == (1, [])
+
+
 async def test_a_crash_counts_if_the_lease_ends_before_the_wait_for_a_reconnect(autojump_clock):
     async with queue(autojump_clock, 5, max_attempts=1, ack_timeout_ms=300) as (node, db):
         died = [await crashes(node, {"3"}) for _ in range(5)]
