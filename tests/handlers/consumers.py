@@ -223,6 +223,7 @@ class WorkerProcess(InProcess):
 
     async def _on_loop(self, payload: bytes, event: Delivery):
         call, is_first = self._begin(payload)
+        call.attempt = event.attempt
 
         async def sleep(seconds):
             try:
@@ -275,6 +276,7 @@ class WorkerProcess(InProcess):
 
         # A timeout cancels this task, but not the thread.
         call, is_first = self._begin(payload)
+        call.attempt = event.attempt
         self._world.start_soon(work)
         await returned.wait()
 

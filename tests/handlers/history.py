@@ -48,6 +48,8 @@ class Call:
     has_committed: bool = False
     #: When the handler learnt that it is to stop.
     told_s: float = inf
+    #: The delivery's attempt number, or 0 if this kind of consumer does not log it.
+    attempt: int = 0
 
 
 @dataclass(eq=False)

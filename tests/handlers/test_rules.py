@@ -187,19 +187,53 @@ def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_brok
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
-@pytest.mark.parametrize(("busy_s", "is_broken"), [(50, False), (1, True)])
-def test_only_a_busy_worker_may_leave_while_it_waits_to_run_a_job_alone(busy_s, is_broken):
+@pytest.mark.parametrize(
+    ("busy_s", "crashes", "leaving", "is_broken"),
+    [(50, 2, 1, False), (1, 2, 1, True), (50, 1, 1, True), (50, 2, 2, True)],
+)
+def test_one_busy_worker_may_leave_while_it_waits_to_run_an_isolated_job(
+    busy_s, crashes, leaving, is_broken
+):
     killed = Job("k.0", "k", 5)
-    other = Job("l.2", "l", busy_s)
-    starts = [(killed, 0, 1), (killed, 1, 2), (other, 0), (B, 20, 3), (killed, 20.2, 3)]
-    program, history = case(starts, workers=4)
-    history.lives[0].plan = Consumer("async", {"concurrency": 2})
-    history.lives[0].left_s = history.lives[3].joined_s = 20
+    starts = [(killed, n, 1 + n) for n in range(crashes)]
+    starts += [(Job(f"l.{2 + n}", "l", busy_s), 0, 3 + n) for n in range(leaving)]
+    program, history = case([*starts, (B, 20), (killed, 20.2)], workers=3 + leaving)
+    history.lives[0].joined_s = 20
+    for life in history.lives[3:]:
+        life.plan = Consumer("async", {"concurrency": 2})
+        life.left_s = 20
     history.publishes[B].called_s = history.publishes[B].acked_s = history.publishes[B].due_s = 3
-    for call in history.calls[:2]:
-        call.life.was_killed = call.has_failed = True
-        call.life.left_s = call.end_s = call.start_s + 1
+    for end_s, life in enumerate(history.lives[1:3], 1):
+        life.was_killed = True
+        life.left_s = end_s
+    for call in history.calls[:crashes]:
+        call.has_failed = True
+        call.end_s = call.life.left_s
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("attempt", "kill_s", "is_broken"), [(2, 1, False), (1, 1, True), (2, 19, True)]
+)
+def test_a_cancel_may_miss_an_event_that_a_crashed_worker_held(attempt, kill_s, is_broken):
+    cancel = Change("cancel", A, 10, 10.1, "already_fired")
+    program, history = case([(A, 20)], workers=2, changes=[cancel])
+    history.calls[0].attempt = attempt
+    history.lives[1].was_killed = True
+    history.lives[1].left_s = kill_s
+    assert ("cancels_hold" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("attempt", "joined_s", "is_broken"), [(2, 9, False), (1, 9, True), (2, 0, True)]
+)
+def test_an_only_worker_may_crash_with_an_earlier_job_in_its_buffer(attempt, joined_s, is_broken):
+    program, history = case([(FLOOD[0][0], 9), *_OVERTAKING], workers=2)
+    history.calls[0].attempt = attempt
+    history.lives[0].joined_s = joined_s
+    history.lives[1].was_killed = True
+    history.lives[1].left_s = 8.5
+    assert ("no_overtaking" in broken(program, history)) == is_broken
 
 
 @pytest.mark.parametrize(("doubled", "is_broken"), [([A], False), ([A, B], True)])

@@ -134,6 +134,15 @@ class GroupView:
         was_reset = overlap(self.resets, since_s, call.start_s)
         return *self.around.about(call.job), *["across a reset"] * was_reset
 
+    def crashed_holders(self, job):
+        """Return the killed workers that may have held a job, which raised its first attempt."""
+        calls = self.by_job.get(job)
+        if not calls or calls[0].attempt < 2:
+            return []
+        since_s = self.history.publishes[job].called_s
+        killed = (one for one in self.lives if one.was_killed)
+        return [one for one in killed if since_s < one.left_s <= calls[0].start_s]
+
     def first_start_s(self, job):
         calls = self.by_job.get(job)
         return calls[0].start_s if calls else inf

@@ -119,6 +119,8 @@ def cancels_hold(view):
             is_late = change.returned_s + view.around.transit_s < first_s
             # A reset undoes a withdrawal that was not from all groups.
             is_late &= change.kind == "erase" or not overlap(view.resets, change.called_s, first_s)
+            # All that a worker held when it crashed counts as started.
+            is_late &= all(change.returned_s < one.left_s for one in view.crashed_holders(job))
             # An erased event counts as cancelled whoever had started it, and a reset forgets starts.
             is_forgotten = bool(ledger.possible_changes(job, change.returned_s, "erase"))
             is_forgotten |= overlap(view.rewinds, first_s, change.returned_s)

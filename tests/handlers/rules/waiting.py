@@ -135,7 +135,8 @@ def _free_periods(view, life):
     """Return when a worker had a free slot."""
     own = [one for one in view.calls if one.life is life]
     busy = at_least(life.plan.concurrency, [(one.start_s - 0.1, one.end_s) for one in own])
-    holes = union([*busy, *life.stalls, *_isolating(view, own), *_in_vain(view, life, own)])
+    in_vain = [_in_vain(view)[life]] if life in _in_vain(view) else []
+    holes = union([*busy, *life.stalls, *_isolating(view, own), *in_vain])
     return without(life.joined_s, min(life.left_s, view.history.end_s), holes)
 
 
@@ -157,14 +158,39 @@ def _isolating(view, calls):
             yield since_s, previous_s  # It first waits until the worker's other calls have ended.
 
 
-def _in_vain(view, life, calls):
-    """Yield when a worker waited for its last calls to end to run a job alone, but left before."""
-    begins = [one.start_s for one in calls if one.start_s < life.left_s <= one.end_s]
-    killed = [one for one in view.lives if one.was_killed and one.left_s < life.left_s]
-    for own in view.by_job.values() if begins and len(killed) > 1 else ():
-        earlier = [one for one in own if one.start_s < life.left_s]
-        if earlier and earlier[-1].has_failed and earlier[-1].life in killed:
-            yield max(earlier[-1].life.left_s, min(begins)), life.left_s
+@lru_cache(maxsize=1)
+def _in_vain(view):
+    """Return when each worker waited for its last calls to end to run a job alone, but left before.
+
+    Each such worker needs an isolated job of its own, and they are at most half of the group.
+    """
+    periods = {}
+    for life in sorted(view.lives, key=lambda one: one.left_s):
+        own = (one for one in view.calls if one.life is life)
+        begins = [one.start_s for one in own if one.start_s < life.left_s <= one.end_s]
+        if begins and (isolated := sorted(_isolated_since(view, life.left_s))):
+            begin_s = max(isolated[0], min(begins))
+            others = sum(begin_s < end_s for _, end_s in periods.values())
+            most = max(1, *(_members(view, at_s) // 2 for at_s in (begin_s, life.left_s)))
+            if others < min(len(isolated), most):
+                periods[life] = begin_s, life.left_s
+    return periods
+
+
+def _isolated_since(view, time_s):
+    """Yield the last crash of each job that may be waiting at `time_s` to run alone."""
+    for job, calls in view.by_job.items():
+        earlier = [one for one in calls if one.start_s < time_s]
+        if earlier and earlier[-1].has_failed and earlier[-1].life.was_killed:
+            since_s = view.history.publishes[job].called_s
+            crash_s = earlier[-1].life.left_s
+            kills = sum(one.was_killed and since_s < one.left_s <= crash_s for one in view.lives)
+            if kills > 1 and crash_s < time_s:
+                yield crash_s
+
+
+def _members(view, time_s):
+    return sum(one.joined_s <= time_s <= one.left_s for one in view.lives)
 
 
 def _missed_s(view, life):
@@ -249,11 +275,14 @@ def no_overtaking(view):
     kept = _KeptByFrozen(view)
     for wait in _waits(view):
         holder = view.by_job[wait.job][0].life if view.by_job.get(wait.job) else None
+        # A group's only worker may have had the job in its own buffer until it crashed.
+        crashed = view.crashed_holders(wait.job)
         starts = [
             call.start_s
             for call in firsts
             if wait.begin_s < call.start_s < wait.end_s and call.life is not holder
             if _outranks(view, wait.job, call.job)
+            if not (call.life in crashed and _members(view, call.start_s) == 1)
         ]
         allowed_s = _OVERTAKEN_S + view.around.slack_s
         late = [start_s for start_s in starts if start_s > starts[0] + allowed_s]
