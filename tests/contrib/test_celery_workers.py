@@ -283,7 +283,7 @@ def test_a_worker_that_has_just_missed_a_batch_of_revocations_reads_its_notes(si
 
 @pytest.mark.long
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])
-def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp_path, pool):
+def test_a_late_ack_outlasts_the_timeout_and_a_warm_shutdown(server, db, name, tmp_path, pool):
     site = Site(f"chronos://{server}/{name}", tmp_path, result_backend="rpc://")
     db.create_topic(f"{name}.celery", ack_timeout_ms=300)
     with site.app, site.worker(pool, "-c", "2") as worker:
