@@ -71,8 +71,8 @@ class Port:
         return stream, Sealer(handshake.conclude(await read_frame(stream, reader)).dialler)
 
     async def still_works(self) -> None:
-        """Check that a valid peer can connect and deliver a frame within a second."""
-        with trio.fail_after(1):
+        """Check that a valid peer can connect and deliver a frame before any handshake expires."""
+        with trio.fail_after(3):
             stream, sealer = await self.authenticated()
             await stream.send_all(sealer.seal(100, b""))
             await self.received.wait()
@@ -188,6 +188,7 @@ async def test_trickling_bytes_does_not_extend_the_handshake_deadline(monkeypatc
                 await client.send_all(bytes([byte]))
                 await trio.sleep(0.05)
         await _closed(client)
+        monkeypatch.undo()
         await port.still_works()
 
 
