@@ -32,7 +32,7 @@ from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import count_pending, list_pending, walk
-from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
+from chronosdb.client.publishing.auto_batching import AutoBatcher
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.columns import check_events
 from chronosdb.client.publishing.failures import LeftFailures
@@ -41,6 +41,8 @@ from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import (
+    Destination,
+    FirstAttempt,
     ReusingCall,
     partition_finder,
     partition_of,

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.network.cluster import Cluster, SentRequest
-from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
     FRAME_BYTES,
     FRAME_EVENTS,
@@ -24,7 +23,7 @@ from chronosdb.client.publishing.columns import (
 )
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.outcomes import Outcome, publish_each
-from chronosdb.client.publishing.publisher import results
+from chronosdb.client.publishing.publisher import Destination, FirstAttempt, results
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import event_factory
@@ -41,24 +40,6 @@ _MAX_WAIT_S: Final = 0.025
 #: The most frames in flight per partition. With only one, an event would often wait for two
 #: commits.
 _IN_FLIGHT_MAX: Final = 2
-
-
-class Destination(NamedTuple):
-    """The target of a publish request: a partition, the topic's partition count and `acks`.
-
-    Only events with the same destination can be batched together.
-    """
-
-    partition: Partition
-    partitions: int
-    acks: int | None
-
-
-class FirstAttempt(NamedTuple):
-    """A publish request for one event that was sent without the batcher."""
-
-    to: Destination
-    sent_request: SentRequest
 
 
 class _EventFrame:

@@ -10,7 +10,7 @@ from hashlib import blake2b
 from itertools import repeat
 from typing import Final, NamedTuple, cast
 
-from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.cluster import Cluster, SentRequest
 from chronosdb.client.network.connection import Connection, RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
@@ -40,6 +40,24 @@ from chronosdb.wire.messages.events import states_of
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
 _KEY_CHARS: Final = 256
+
+
+class Destination(NamedTuple):
+    """The target of a publish request: a partition, the topic's partition count and `acks`.
+
+    Only events with the same destination can be batched together.
+    """
+
+    partition: Partition
+    partitions: int
+    acks: int | None
+
+
+class FirstAttempt(NamedTuple):
+    """A publish request for one event that was sent without the batcher."""
+
+    to: Destination
+    sent_request: SentRequest
 
 
 class ReusingCall(NamedTuple):

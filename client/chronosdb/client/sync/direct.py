@@ -13,8 +13,15 @@ from chronosdb.client.client import Client
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.network.loan import Loan
-from chronosdb.client.publishing.auto_batching import Destination, FirstAttempt, row_of
-from chronosdb.client.publishing.publisher import ReusingCall, partition_of, replace_token, results
+from chronosdb.client.publishing.auto_batching import row_of
+from chronosdb.client.publishing.publisher import (
+    Destination,
+    FirstAttempt,
+    ReusingCall,
+    partition_of,
+    replace_token,
+    results,
+)
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.threads import has_greenlets
 from chronosdb.client.sync.bridge import Bridge
