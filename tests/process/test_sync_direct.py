@@ -14,16 +14,18 @@ from pathlib import Path
 import pytest
 import trio
 
-from chronosdb.client import Conflict, InvalidArgument, NotFound, Seams, Timeout
+from chronosdb.client import Conflict, InvalidArgument, NotFound, PublishResult, Seams, Timeout
 from chronosdb.client.network import loan
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.sync import SyncClient, connect
 from chronosdb.client.sync.bridge import Bridge
+from tests.costs.meter import Meter
 from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
 from tests.process.harness import free_port
 from tests.process.test_sync_lifetime import run
 from tests.support.pki import Pki
+from tests.support.soak import soak
 
 pytestmark = pytest.mark.slow
 
@@ -275,3 +277,21 @@ async def test_a_replacement_has_one_token_on_the_loop_and_past_it(
         assert [e.payload for e in db.pending("t") if e.message_id == "a"] == [b"2"]
 
     await with_client((await start_node()).address, work)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{"replace": True}, soak({"if_pending": "keep"})])
+async def test_a_slow_replacement_is_sent_once(start_node: StartNode, on_loop, options) -> None:
+    node = await start_node()
+
+    def work(db: SyncClient) -> None:
+        stored = borrow(db, on_loop)
+        node.send(signal.SIGSTOP)
+        threading.Timer(0.2, node.send, [signal.SIGCONT]).start()
+        results = []
+        put = partial(db.publish, "t", b"", message_id="a", after=600, **options)
+        assert meter.cost(lambda: results.append(put())).requests == 1
+        assert results == [PublishResult("a", 0, stored, duplicate=False)]
+
+    with Meter(node.address) as meter:
+        await with_client(meter.address, work)

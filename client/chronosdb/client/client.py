@@ -448,6 +448,7 @@ class Client:
         *,
         acks: int | None,
         reusing: ReusingCall | None = None,
+        first: FirstAttempt | None = None,
     ) -> list[PublishResult]:
         """Publish events without running the publish hooks, which the caller has done."""
         # Check only the first event's time, because a wrong unit would affect all events alike.
@@ -462,6 +463,7 @@ class Client:
             shared=self._shared,
             acks=acks,
             reusing=reusing,
+            first=first,
         )
 
     @asynccontextmanager

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, cast
 
 from chronosdb.client.network.cluster import Cluster, SentRequest
 from chronosdb.client.network.connection import Connection, RequestFactory
+from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
     Columns,
@@ -59,6 +60,11 @@ class FirstAttempt(NamedTuple):
     to: Destination
     sent_request: SentRequest
 
+    def response_on(self, connection: Connection, _: RequestFactory) -> ResponseFuture | None:
+        """Return the future of the response, unless the partition now has another connection."""
+        used, reply = self.sent_request
+        return reply if connection is used else None
+
 
 class ReusingCall(NamedTuple):
     """A publish call with `replace` or `if_pending`, which reuses the ids of earlier events.
@@ -105,11 +111,13 @@ async def publish_events(
     shared: SharedFrames,
     acks: int | None,
     reusing: ReusingCall | None = None,
+    first: FirstAttempt | None = None,
 ) -> list[PublishResult]:
     """Publish `events` to their partitions, and return one result per event, in order.
 
     Ids are assigned before the first attempt, so retries never store an event twice. With
-    `reusing`, the events replace or keep those that have their ids.
+    `reusing`, the events replace or keep those that have their ids. If another thread has already
+    sent the only event once, `first` is that attempt.
 
     Raises:
         NotFound: no such topic.
@@ -121,7 +129,15 @@ async def publish_events(
     if reusing is not None and any(event.message_id is None for event in events):
         raise reusing.reuse.missing_id("every event")
     publish = partial(
-        _publish, cluster, topic, columns, acks, stored=[], shared=shared, reusing=reusing
+        _publish,
+        cluster,
+        topic,
+        columns,
+        acks,
+        stored=[],
+        sent=iter((first,)),
+        shared=shared,
+        reusing=reusing,
     )
     return await topics.routed(topic, publish)
 
@@ -134,12 +150,14 @@ async def _publish(
     partitions: int,
     *,
     stored: list[tuple[_Piece, m.Published]],
+    sent: Iterator[FirstAttempt | None],
     shared: SharedFrames,
     reusing: ReusingCall | None,
 ) -> list[PublishResult]:
     """Publish events to a topic that is believed to have `partitions` partitions.
 
     `stored` holds what earlier attempts have stored before a split, which is not sent again.
+    `sent` yields, only once, an attempt that is already on its way.
     """
     pieces: list[_Piece] = []
     widest = columns.widest
@@ -161,9 +179,11 @@ async def _publish(
     may_overtake = reusing is not None and len(pieces) > len(groups)
     one_by_one = may_overtake and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
+    first = next(sent, None)
+    share = first.response_on if first and first.to.partitions == partitions else shared.share
     try:
         responses = await cluster.call_all(
-            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes, shared.share
+            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes, share
         )
     except ChronosError as error:
         begun = [*stored, *zip(pieces, outcomes, strict=False)]

@@ -79,9 +79,10 @@ class DirectPublisher:
         """
         if reusing is None:
             result = await self._publish(topic, event, acks, first)
-        # Any first attempt had the same token, so the node replaces only once.
-        else:
-            [result] = await self._publish_many(topic, [event], acks=acks, reusing=reusing)
+        else:  # A retry has the first attempt's token, so the node replaces only once.
+            [result] = await self._publish_many(
+                topic, [event], acks=acks, reusing=reusing, first=first
+            )
         # A greenlet that blocked in a socket call would stop all others.
         if not has_greenlets():
             connection = self._cluster.open(Partition(topic, result.partition))
