@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import statistics
 import tempfile
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from bench.host import free_ports
 from bench.node_process import NodeProcess
@@ -15,9 +16,27 @@ from tests.costs.meter import Cost, Meter, http_cost
 from tests.costs.rows import MANY, ROWS
 from tests.costs.sites import SHAPES, hook_url, site
 
-#: A call may have to fill a cache first, or meet a keep-alive. Its cost is the least of some tries.
+#: A call may have to fill a cache first. Its cost is the least of some tries.
 _TRIES = 4
 _NET = "127.0.0.1/32"
+#: The times after which a client makes a request of its own accord, or gives one up.
+_TIMERS = (
+    "chronosdb.client.network.connection.QUIET_S",
+    "chronosdb.client.network.connection.DEAD_S",
+    "chronosdb.contrib.celery.bindings._CACHE_S",
+    "chronosdb.contrib.celery.broker._ASK_S",
+    "chronosdb.contrib.celery.watch._REFRESH_S",
+)
+_NEVER_S = 3600
+
+
+@contextmanager
+def _without_timers():
+    """Keep the counts independent of how long the calls take."""
+    with ExitStack() as stack:
+        for name in _TIMERS:
+            stack.enter_context(patch(name, _NEVER_S))
+        yield
 
 
 def names_of(shape):
@@ -29,8 +48,13 @@ def names_of(shape):
 def counting(shape):
     """Yield a function that returns the cost of a row. It tries no more once that is `expected`."""
     with (
+        _without_timers(),
         hook_url() as hook,
-        LocalNode(webhook_allow=ORIGINS.read(hook), webhook_allow_net=SUBNETS.read(_NET)) as node,
+        LocalNode(
+            webhook_allow=ORIGINS.read(hook),
+            webhook_allow_net=SUBNETS.read(_NET),
+            idle_timeout_ms=_NEVER_S * 1000,
+        ) as node,
         Meter(node.address) as meter,
         site(
             SHAPES[shape], measured=meter.address, direct=node.address, url=node.url, hook=hook

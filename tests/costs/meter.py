@@ -117,7 +117,7 @@ class Meter:
                 sink.sendall(data)
 
     def _count(self, message):
-        if hasattr(message, "request"):
+        if isinstance(message, m.Request):
             self._requests += 1
             self._round_trips += not self._is_in_round
             self._is_in_round = True
