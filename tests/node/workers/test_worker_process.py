@@ -39,7 +39,6 @@ def scripted(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Worker]:
     def make(*lines: str) -> Worker:
         worker = Worker(*lines)
         monkeypatch.setattr(process, "_COMMAND", worker.command())
-        monkeypatch.setattr(process, "_GRACE_S", 0.1)
         return worker
 
     return make
