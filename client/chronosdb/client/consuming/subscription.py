@@ -12,6 +12,7 @@ from typing import Final, Self, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
+from anyio.lowlevel import current_token
 
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
@@ -67,6 +68,8 @@ class Subscription:
         self._tasks = tasks
         self._inbox = inbox
         self.supervised = False
+        #: Like `anyio.current_time`, which looks for the event loop each time.
+        self._now = current_token().backend_class.current_time
         #: When the event loop last ran other tasks during a receive.
         self._yielded_s = 0.0
 
@@ -167,7 +170,7 @@ class Subscription:
         if self.interruptions.held:
             self.interruptions.resume()
         while not inbox.closed:
-            now_s = anyio.current_time()
+            now_s = self._now()
             if now_s > self._yielded_s + _PAUSE_EVERY_S and self._membership.acks:
                 await anyio.sleep(_PAUSE_S)
             elif taken := self._take(limit, now_s):
