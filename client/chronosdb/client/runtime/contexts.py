@@ -18,7 +18,7 @@ def start_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> Awaitabl
     for.
     """
     request = context.run(next, coroutine.__await__(), _ENDED)
-    return None if request is _ENDED else _rest(context, coroutine, request)
+    return None if request is _ENDED else drive(context.run, coroutine, request)
 
 
 async def run_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -30,18 +30,19 @@ async def run_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> None
 def awaited_by(coroutine: Any) -> Any:
     """Return the object that a suspended coroutine awaits, looking through `start_in`'s wrapper."""
     awaited = coroutine.cr_await
-    if getattr(awaited, "gi_code", None) is _rest.__code__:
+    if getattr(awaited, "gi_code", None) is drive.__code__:
         return awaited.gi_frame.f_locals["coroutine"]
     return awaited
 
 
 @types.coroutine
-def _rest(
-    context: Context, coroutine: Coroutine[Any, Any, None], request: object
-) -> Generator[Any, Any, None]:
-    """Drive a started coroutine to its end, as `await` does, but run each step in `context`.
+def drive(
+    run: Callable[[Callable[[Any], Any], Any], Any], coroutine: Any, request: object
+) -> Generator[Any, Any, Any]:
+    """Drive a started coroutine to its end, as `await` does, but make each step through `run`.
 
-    `request` is the value that it has last yielded for the event loop.
+    `run(function, argument)` must call that function. `request` is the value that the coroutine has
+    last yielded for the event loop.
     """
     resume: Callable[[Any], Any]
     while True:
@@ -52,6 +53,10 @@ def _rest(
             resume = coroutine.throw
             value = error
         try:
-            request = context.run(resume, value)
-        except StopIteration:
-            return
+            request = run(resume, value)
+        except StopIteration as end:
+            return end.value
+        finally:
+            # An exception's traceback has this frame and often the future that raised it. Such a
+            # cycle would keep the coroutine's variables alive until the next garbage collection.
+            value = None

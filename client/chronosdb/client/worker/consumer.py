@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
@@ -16,7 +15,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
-from chronosdb.client.runtime.contexts import run_in, start_in
+from chronosdb.client.runtime.contexts import run_in
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
@@ -26,8 +25,6 @@ from chronosdb.wire.errors import ChronosError
 #: This logger has no NullHandler, so that failures reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.worker")
 
-#: A call that still runs this long after its timeout has ignored its cancellation.
-_STUCK_S: Final = UNWIND_S + 2.0
 #: How often `Consumer._keep_lease` renews the lease of a call that runs on after its timeout.
 _RENEWAL_S: Final = 10.0
 
@@ -52,7 +49,11 @@ class Consumer:
         new_slot: Callable[[], Slot],
         on_start: Callable[[], None] | None,
         on_call: Callable[[CallReport], None] | None,
+        *,
+        margin_s: float,
     ) -> None:
+        #: A call that still runs this long after its timeout has ignored its cancellation.
+        self._margin_s = margin_s
         self._handler = handler
         self._db = db
         self._new_slot = new_slot
@@ -76,7 +77,7 @@ class Consumer:
     def stuck(self) -> bool:
         """Whether a call has outlived its timeout and cannot be interrupted or replaced."""
         deadlines_s = (*self._running.values(), *self._overdue.values())
-        return any(at_s + _STUCK_S < self._now() for at_s in deadlines_s)
+        return any(at_s + self._margin_s < self._now() for at_s in deadlines_s)
 
     @property
     def lost_threads(self) -> int:
@@ -160,12 +161,11 @@ class Consumer:
             with slot.scope:
                 while True:
                     event = await anext(events)
-                    error = None
                     # Give each call its own context, so that the context variables that it sets,
                     # such as a tenant, do not reach the next event.
                     context = copy_context()
                     started_s = self._now()
-                    if rest := start_in(context, self._call(slot, event, started_s)):
+                    if rest := slot.start(context, self._call(slot, event, started_s)):
                         await rest
                     error, slot.failure = slot.failure, None
                     if slot.expired:
@@ -174,6 +174,7 @@ class Consumer:
                         context.run(self._report, event, started_s, _outcome(event, error))
                     if error is not None:
                         await run_in(context, self._fail(event, error))
+                        error = None  # Its traceback keeps the variables of the call alive.
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
             timed_out = not slot.is_stopped and (slot.timed_out or slot.scope.cancelled_caught)
@@ -184,6 +185,13 @@ class Consumer:
             if timed_out or error is not None:
                 await run_in(context, self._fail(event, error or slot.error()))
         finally:
+            if event is not None and slot.is_cut_short:
+                log.warning(
+                    "%s: event %r was cancelled, and its cleanup was cut short after %g s",
+                    self._handler.name,
+                    event.message_id,
+                    UNWIND_S,
+                )
             if event is not None and not event.settled:
                 event.release()
 
@@ -223,11 +231,13 @@ class Consumer:
             self._on_start()
         try:
             await slot.invoke(event)
-        # The event loop may be gone, so `_is_interruption` cannot ask it about cancellation.
+        # The event loop may be gone, so the slot cannot ask it about cancellation.
         except GeneratorExit as error:
             slot.failure = error
         except BaseException as error:
-            if any(map(_is_interruption, leaf_exceptions(error))):
+            # Ctrl-C and the worker's cancellation must propagate. Any other exception, even
+            # SystemExit, only fails the call.
+            if any(_is_interruption(one, slot) for one in leaf_exceptions(error)):
                 slot.interrupted(error)
                 raise
             slot.failure = error
@@ -295,19 +305,8 @@ class Consumer:
                 await event.nack(delay, reason, error=traced)
 
 
-def _is_interruption(error: BaseException) -> bool:
-    """Tell whether an exception is Ctrl-C or the cancellation of this task.
-
-    These two must propagate. Any other exception, even SystemExit, only fails the handler's call.
-    """
-    if isinstance(error, KeyboardInterrupt):
-        return True
-    if not isinstance(error, anyio.get_cancelled_exc_class()):
-        return False
-    if not isinstance(error, asyncio.CancelledError):
-        return True
-    # The handler may have awaited something else that was cancelled.
-    return (task := asyncio.current_task()) is None or task.cancelling() > 0
+def _is_interruption(error: BaseException, slot: Slot) -> bool:
+    return isinstance(error, KeyboardInterrupt) or slot.is_cancellation(error)
 
 
 def _outcome(event: Delivery, error: BaseException | None) -> Outcome:

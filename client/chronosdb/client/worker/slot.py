@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import Context
 from types import TracebackType
-from typing import Final
+from typing import Any, Final, NoReturn
 
 import anyio
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.runtime.contexts import start_in
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.worker.handler import (
     Handler,
@@ -21,7 +24,8 @@ from chronosdb.client.worker.handler import (
 from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.signature import is_async
 
-#: How long middleware may take to deal with a timeout before it is cancelled too.
+#: How long middleware may take to deal with a timeout before it is cancelled too. On asyncio, a
+#: cancelled call has as long to clean up.
 UNWIND_S: Final = 3.0
 
 
@@ -64,6 +68,21 @@ class Slot:
         #: The event of the running call, and whether a stop has cancelled that call.
         self.event: Delivery | None = None
         self.is_stopped = False
+        #: Whether a cancelled call on asyncio has used up its time to clean up.
+        self.is_cut_short = False
+
+    def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
+        """Begin a coroutine that awaits `invoke`, and return its rest; see `start_in`."""
+        return start_in(context, call)
+
+    def is_cancellation(self, error: BaseException) -> bool:
+        """Tell whether an exception of the running call is its cancellation by the worker."""
+        if not isinstance(error, anyio.get_cancelled_exc_class()):
+            return False
+        if not isinstance(error, asyncio.CancelledError):
+            return True
+        # A `def` handler can raise this as well.
+        return (task := asyncio.current_task()) is None or task.cancelling() > 0
 
     def stop_if_requested(self) -> None:
         """Cancel the running call if its event is to stop. A `def` handler must ask for itself."""
@@ -72,18 +91,12 @@ class Slot:
             self.scope.cancel()
 
     def expire(self, now_s: float) -> None:
-        """Interrupt the running call, which has exceeded its timeout.
-
-        With async middleware, only the handler is cancelled at first. The middleware gets
-        `UNWIND_S` to deal with the TimeoutError before it is cancelled too.
-        """
+        """Interrupt the running call, which has exceeded its timeout."""
         self.expired = True
         if self.thread is not None:
             self.thread.timed_out = True
             self._trace = self.thread.traceback() if self.thread.busy else None
-        for scope in self._inner or (self.scope,):
-            scope.cancel()
-        self.scope.deadline = now_s + UNWIND_S
+        self._interrupt(now_s)
 
     def interrupted(self, cancellation: BaseException) -> None:
         """Keep the traceback of a cancellation, so that `error` can show where the call was."""
@@ -97,6 +110,13 @@ class Slot:
         """End the thread once its current call returns."""
         if self.thread is not None:
             self.thread.close()
+        self._trace = None  # It keeps the variables of the call alive.
+
+    def _interrupt(self, now_s: float) -> None:
+        """Cancel the handler. Async middleware gets `UNWIND_S` to deal with the TimeoutError."""
+        for scope in self._inner or (self.scope,):
+            scope.cancel()
+        self.scope.deadline = now_s + UNWIND_S
 
     async def _limited(self, event: Delivery) -> object:
         """Call the handler in a scope of its own, and turn a timeout into a TimeoutError."""
@@ -111,6 +131,10 @@ class Slot:
                     raise
                 finally:
                     self._inner.remove(scope)
+        return await self._refuse()
+
+    async def _refuse(self) -> NoReturn:
+        """Tell the middleware that the handler was interrupted, or may not start."""
         if self.is_stopped:
             await anyio.sleep_forever()  # Raises the cancellation.
         self.timed_out = True

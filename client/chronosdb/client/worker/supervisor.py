@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, closing, nullcontext
@@ -19,17 +20,18 @@ from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
+from chronosdb.client.worker.asyncio_slot import AsyncioSlot
 from chronosdb.client.worker.consumer import Consumer, WorkerStuck, log
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.signature import is_async
-from chronosdb.client.worker.slot import Slot
+from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.client.worker.turns import HandlerLane, Seat, Turns
 from chronosdb.wire.errors import ChronosError
 
-#: A lease outlasts the handler's timeout by this long. The worker's nack, which gives the reason
-#: for the failure, then arrives before the lease expires.
-_LEASE_MARGIN_S: Final = 5.0
+#: A lease outlasts a call's timeout and its time to unwind by this long. The worker's nack, which
+#: gives the reason for the failure, then arrives before the lease expires.
+_NACK_S: Final = 2.0
 #: After the grace period, the last acks and releases get this long to reach a node.
 _LEAVE_S: Final = 1.0
 
@@ -74,6 +76,12 @@ class Supervisor:
         self._timeout_s = 0.0
         self._db = db
         self._middleware = middleware
+        self._on_asyncio = isinstance(current_token().native_token, asyncio.AbstractEventLoop)
+        self._has_async_middleware = any(map(is_async, middleware))
+        # On asyncio, the handler and its middleware unwind one after the other.
+        unwinds = 2 if self._on_asyncio and self._has_async_middleware else 1
+        #: How long a call may outlast its timeout.
+        self._margin_s = unwinds * UNWIND_S + _NACK_S
         self._grace_s = grace_s
         self._schedule = loop_scheduler()
         # `anyio.current_time` works only in tasks, not in scheduled callbacks.
@@ -81,6 +89,8 @@ class Supervisor:
         #: Set once every handler has joined its group.
         self.ready = anyio.Event()
         self._stopping = anyio.Event()
+        #: Set by `stop`, which can end the subscriptions before the event loop sets `_stopping`.
+        self._is_stop_requested = False
         #: Encloses the handlers. Its deadline is the end of the grace period.
         self._scope = anyio.CancelScope()
         #: Encloses joining and leaving the groups as well, which can hang if no node answers.
@@ -90,6 +100,7 @@ class Supervisor:
 
     def stop(self, grace_s: float | None = None) -> None:
         """Begin to drain, or shorten the grace period. Safe in any thread or signal handler."""
+        self._is_stop_requested = True
         for subscription in self._subscriptions:
             subscription.close()
         self._schedule(lambda: self._drain(self._grace_s if grace_s is None else grace_s))
@@ -112,6 +123,11 @@ class Supervisor:
             log.warning("no node answered in the grace period: events may be delivered again")
         if self._error is not None:
             raise self._error
+        if not (self._is_stop_requested or self._stopping.is_set()):
+            raise RuntimeError(
+                "the worker has ended because other code cancelled one of its tasks:"
+                " call `worker.stop()`, or cancel only the task that runs the worker"
+            )
         log.info("stopped")
 
     async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
@@ -135,11 +151,11 @@ class Supervisor:
                     if_new="shared",
                     credits=handler.credits,
                     start=handler.start,
-                    max_runtime=handler.timeout_s + _LEASE_MARGIN_S,
+                    max_runtime=handler.timeout_s + self._margin_s,
                     buffer_bytes=handler.buffer_bytes,
                     # The next call can hold the GIL before the previous call's ack is written, so
                     # allow for the length of two calls.
-                    max_stall=2 * (handler.timeout_s + _LEASE_MARGIN_S),
+                    max_stall=2 * (handler.timeout_s + self._margin_s),
                     # A handler of higher priority needs its next events in the buffer already.
                     # Otherwise other handlers would take its turns while it waits for them.
                     slots=handler.concurrency * (2 if handler.priority > lowest else 1),
@@ -172,13 +188,16 @@ class Supervisor:
                     None if self._turns is None else HandlerLane(self._turns, handler, subscription)
                 )
                 events = Intake(lane or subscription, handler.rate, self._stopping)
+                awaits = self._has_async_middleware or not handler.threaded
+                kind = AsyncioSlot if self._on_asyncio and awaits else Slot
                 new_slot = partial(
-                    Slot, handler, self._middleware, self._db, partial(Bridge, portal)
+                    kind, handler, self._middleware, self._db, partial(Bridge, portal)
                 )
                 on_start = None if self._events_left is None else self._count_event
-                self._consumers.append(
-                    consumer := Consumer(handler, self._db, new_slot, on_start, self._on_call)
+                consumer = Consumer(
+                    handler, self._db, new_slot, on_start, self._on_call, margin_s=self._margin_s
                 )
+                self._consumers.append(consumer)
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
                 timers.start_soon(consumer.enforce_stops, subscription)

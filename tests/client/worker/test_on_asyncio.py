@@ -1,0 +1,444 @@
+"""How a worker on asyncio cancels its calls, and keeps them apart (I37).
+
+`tests/contrib/test_handler_twin.py` compares handlers that use real libraries with plain tasks.
+"""
+
+import asyncio
+import math
+import threading
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from functools import wraps
+from itertools import count
+
+import anyio
+import anyio.from_thread
+import anyio.to_thread
+import pytest
+
+from bench.node_process import NodeProcess
+from chronosdb.client import Event, Worker, connect
+from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.worker import asyncio_slot
+
+#: The grace period of 0 stands for the end of any.
+ENDINGS = ["stop", "timeout", "grace"]
+#: A timeout that a test reaches only with `Scene.skip`.
+TIMEOUT_S = 8
+_numbers = count()
+
+
+class SkippingLoop(asyncio.SelectorEventLoop):
+    """An event loop whose clock can skip ahead, and counts little of a stall of the host."""
+
+    skipped_s = 0.0
+    _read_s = math.inf
+
+    def time(self):
+        now_s = super().time()
+        self.skipped_s -= max(0, now_s - self._read_s - 0.1)
+        self._read_s = now_s
+        return now_s + self.skipped_s
+
+
+class Scene:
+    """A topic with a worker."""
+
+    def __init__(self, db):
+        self.db = db
+        self.topic = f"t{next(_numbers)}"
+        self.worker = Worker(grace=0)
+        self.reports = asyncio.Queue()
+        #: A handler sets this once it is where the test wants to end it.
+        self.ready = asyncio.Event()
+        self.run = None
+
+    @asynccontextmanager
+    async def handling(self, handler, events=1, **options):
+        await self.db.create_topic(self.topic, backoff_ms=1)
+        ids = [f"e{number}" for number in range(events)]
+        await self.db.publish_many(self.topic, [Event(payload=b"", message_id=one) for one in ids])
+        self.worker.handler(self.topic, group="g", timeout=TIMEOUT_S, **options)(handler)
+        run = self.worker.run(self.db, signals=False, on_call=self.reports.put_nowait)
+        self.run = asyncio.create_task(run)
+        try:
+            yield
+        finally:
+            self.worker.stop()
+            await asyncio.wait([self.run])
+
+    async def end(self, how):
+        await self.ready.wait()
+        if how == "stop":
+            await self.db.cancel(self.topic, "e0", running=True)
+        elif how == "timeout":
+            self.skip(TIMEOUT_S)
+        else:
+            self.worker.stop()
+
+    def skip(self, seconds):
+        asyncio.get_running_loop().skipped_s += seconds
+
+    async def wait(self):
+        self.ready.set()
+        await asyncio.sleep(3600)
+
+    async def outcomes(self, number):
+        return [(await self.reports.get()).outcome for _ in range(number)]
+
+    async def state(self):
+        return (await self.db.story(self.topic, "e0")).of("g").state
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with NodeProcess(tmp_path_factory.mktemp("server")) as node:
+        yield node.address
+
+
+@pytest.fixture(params=["adopted", pytest.param("entered", marks=pytest.mark.long)])
+def scene(request, server, monkeypatch):
+    """The node's address. `on_asyncio` replaces it with a `Scene`."""
+    if request.param == "entered":
+        monkeypatch.setattr(asyncio_slot, "Adopter", lambda scope: scope.no_such_name)
+    return server
+
+
+async def _read_the_clock():
+    """Keep idle time from passing for a stall."""
+    while True:  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+
+
+def on_asyncio(test):
+    async def main(scene, **arguments):
+        async with (
+            asyncio.timeout(60),
+            connect(scene, timeout=60) as db,
+            background_tasks() as tasks,
+        ):
+            tasks.start_soon(_read_the_clock)
+            await test(Scene(db), **arguments)
+
+    def run(**arguments):
+        with asyncio.Runner(loop_factory=SkippingLoop) as runner:
+            runner.run(main(**arguments))
+
+    return wraps(test)(run)
+
+
+async def rounds(number=20):
+    for _ in range(number):
+        await asyncio.sleep(0)
+
+
+def test_this_version_of_anyio_lets_a_scope_adopt_tasks():
+    async def main():
+        return asyncio_slot.Adopter(anyio.CancelScope())
+
+    assert asyncio.run(main())
+
+
+@pytest.mark.parametrize("how", ENDINGS)
+@on_asyncio
+async def test_a_call_is_cancelled_once(scene, how, caplog):
+    requests = asyncio.Queue()
+
+    async def handle():
+        try:
+            await scene.wait()
+        finally:
+            await rounds()
+            requests.put_nowait(asyncio.current_task().cancelling())
+
+    async with scene.handling(handle):
+        await scene.end(how)
+        assert await requests.get() == 1
+    assert "cut short" not in caplog.text
+
+
+@pytest.mark.parametrize("how", ENDINGS)
+@on_asyncio
+async def test_a_cleanup_is_cut_short_after_three_seconds(scene, how, caplog):
+    caught_s = asyncio.Queue()
+    now = asyncio.get_running_loop().time
+
+    async def handle(event):
+        for _ in range(3 if event.attempt == 1 else 0):
+            with suppress(asyncio.CancelledError):
+                await scene.wait()
+            caught_s.put_nowait(now())
+        await asyncio.sleep(0)
+
+    async with scene.handling(handle):
+        await scene.end(how)
+        first_s = await caught_s.get()
+        scene.skip(2.9)
+        assert await caught_s.get() - first_s > 2.9
+        await caught_s.get()
+    assert (
+        "handle: event 'e0' was cancelled, and its cleanup was cut short after 3 s" in caplog.text
+    )
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+@pytest.mark.parametrize("how", ENDINGS)
+@on_asyncio
+async def test_a_shield_protects_and_the_call_cleans_up_after_it(scene, how, has_middleware):
+    steps = asyncio.Queue()
+    is_done = asyncio.Event()
+
+    async def handle():
+        try:
+            with anyio.CancelScope(shield=True):
+                scene.ready.set()
+                await is_done.wait()
+                with anyio.move_on_after(0):
+                    await asyncio.sleep(3600)
+                await rounds()
+                steps.put_nowait("protected")
+            await asyncio.sleep(0)
+            steps.put_nowait("went on")
+        finally:
+            await rounds()
+            steps.put_nowait("cleaned up")
+
+    async def pass_through(_job, call_next):
+        await call_next()
+
+    if has_middleware:
+        scene.worker.middleware(pass_through)
+    async with scene.handling(handle):
+        await scene.end(how)
+        await _until_cancel_is_called(scene.worker)
+        scene.skip(4)  # The time to clean up has not begun yet.
+        await rounds()
+        is_done.set()
+        assert [await steps.get(), await steps.get()] == ["protected", "cleaned up"]
+
+
+async def _until_cancel_is_called(worker):
+    [consumer] = worker._supervisors[0]._consumers
+    [slot] = consumer._running
+    while not any(scope.cancel_called for scope in (slot._call, *slot._handler_scopes)):  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+
+
+@on_asyncio
+async def test_a_thread_of_anyio_sees_the_cancellation(scene):
+    loop = asyncio.get_running_loop()
+
+    def work():
+        loop.call_soon_threadsafe(scene.ready.set)
+        while not threading.Event().wait(0.001):
+            anyio.from_thread.check_cancelled()
+
+    async def handle():
+        await anyio.to_thread.run_sync(work)
+
+    async with scene.handling(handle):
+        await scene.end("stop")
+        assert await scene.outcomes(1) == ["stopped"]
+
+
+@pytest.mark.parametrize(
+    ("cleanup", "outcome"), [("none", "ok"), ("shielded", "ok"), ("plain", "timeout")]
+)
+@on_asyncio
+async def test_a_swallowed_timeout_ends_as_on_trio(scene, cleanup, outcome):
+    async def handle():
+        with suppress(asyncio.CancelledError):
+            await scene.wait()
+        with anyio.CancelScope(shield=cleanup == "shielded"):
+            await rounds(0 if cleanup == "none" else 2)
+
+    async with scene.handling(handle):
+        await scene.end("timeout")
+        assert await scene.outcomes(1) == [outcome]
+
+
+@on_asyncio
+async def test_a_cleanup_that_forgets_to_raise_does_not_ack_at_a_shutdown(scene):
+    async def handle():
+        try:
+            await scene.wait()
+        except asyncio.CancelledError:
+            await rounds()
+
+    async with scene.handling(handle):
+        await scene.end("grace")
+    assert await scene.state() != "acked"
+
+
+@pytest.mark.parametrize("how", ["stop", "timeout"])
+@on_asyncio
+async def test_a_call_keeps_its_key_and_its_lease_while_it_cleans_up(scene, how):
+    states = asyncio.Queue()
+
+    async def handle():
+        try:
+            await scene.wait()
+        finally:
+            states.put_nowait(await scene.state())
+
+    async with scene.handling(handle, concurrency=2):
+        await scene.end(how)
+        assert await states.get() == "running"
+
+
+@on_asyncio
+async def test_a_handler_and_its_middleware_each_have_their_time_after_a_timeout(scene):
+    steps = asyncio.Queue()
+
+    async def take_two_seconds(name):
+        scene.skip(2)
+        await rounds()
+        steps.put_nowait((name, asyncio.current_task()))
+
+    @scene.worker.middleware
+    async def report(_job, call_next):
+        try:
+            await call_next()
+        except TimeoutError:
+            await take_two_seconds(f"middleware {asyncio.current_task().cancelling()}")
+
+    async def handle():
+        try:
+            await scene.wait()
+        finally:
+            await take_two_seconds("handler")
+
+    async with scene.handling(handle):
+        await scene.end("timeout")
+        assert await scene.outcomes(1) == ["timeout"]
+        first, task = await steps.get()
+        second, same_task = await steps.get()
+    assert [first, second] == ["handler", "middleware 0"]
+    assert task is same_task
+
+
+@pytest.mark.parametrize("has_middleware", [False, True])
+@pytest.mark.parametrize("order", [("timeout", "grace"), ("grace", "timeout"), ("stop", "grace")])
+@on_asyncio
+async def test_a_second_cause_does_not_interrupt_the_cleanup(scene, order, has_middleware):
+    requests = asyncio.Queue()
+
+    async def handle():
+        if order[1] == "timeout":
+            scene.skip(TIMEOUT_S - 2)
+        try:
+            await scene.wait()
+        finally:
+            scene.skip(2) if order[1] == "timeout" else scene.worker.stop()
+            await rounds()
+            requests.put_nowait(asyncio.current_task().cancelling())
+
+    async def pass_through(_job, call_next):
+        await call_next()
+
+    if has_middleware:
+        scene.worker.middleware(pass_through)
+    async with scene.handling(handle):
+        await scene.end(order[0])
+        assert await requests.get() == 1
+
+
+@pytest.mark.parametrize("when", ["at once", "while it waits", "after it has returned"])
+@on_asyncio
+async def test_cancelling_the_task_of_a_call_affects_no_other(scene, when):
+    tasks = []
+
+    async def handle():
+        tasks.append(task := asyncio.current_task())
+        if len(tasks) > 1:
+            tasks[0].cancel()
+            await rounds()
+        elif when == "at once":
+            task.cancel()
+            await asyncio.sleep(3600)
+        elif when == "while it waits":
+            asyncio.get_running_loop().call_soon(task.cancel)
+            await asyncio.sleep(3600)
+
+    async with scene.handling(handle, events=2):
+        has_failed = when != "after it has returned"
+        expected = ["error", "ok", "ok"] if has_failed else ["ok", "ok"]
+        assert await scene.outcomes(len(expected)) == expected
+        assert not scene.run.done()
+
+
+@on_asyncio
+async def test_cancelling_a_call_at_once_reaches_the_task_that_it_awaits(scene):
+    children = []
+
+    async def handle():
+        if not children:
+            children.append(asyncio.create_task(asyncio.sleep(3600)))
+            asyncio.current_task().cancel()
+            await children[0]
+
+    async with scene.handling(handle):
+        assert await scene.outcomes(2) == ["error", "ok"]
+    assert children[0].cancelled()
+
+
+@on_asyncio
+async def test_calls_can_begin_by_awaiting_the_same_future(scene):
+    shared = asyncio.get_running_loop().create_future()
+    starts = count(1)
+
+    async def handle():
+        if next(starts) == 4:
+            shared.set_result(None)
+        await shared
+
+    async with scene.handling(handle, events=4, concurrency=4):
+        assert await scene.outcomes(4) == ["ok"] * 4
+
+
+@pytest.mark.parametrize("waits", [False, True])
+@on_asyncio
+async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, waits):
+    tenant = ContextVar("tenant", default=None)
+    found = []
+    finished = asyncio.Queue()
+
+    async def fail():
+        raise ValueError
+
+    async def handle():
+        task = asyncio.current_task()
+        found.append((task.get_name() == "export", task.cancelling(), tenant.get()))
+        task.set_name("export")
+        task.add_done_callback(finished.put_nowait)
+        tenant.set("acme")
+        if waits:
+            with suppress(ExceptionGroup):
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(fail())
+
+    async with scene.handling(handle, events=3):
+        assert len({await finished.get() for _ in range(3)}) == 3
+    assert found == [(False, 0, None)] * 3
+
+
+@on_asyncio
+async def test_system_exit_fails_only_its_call(scene):
+    async def handle(event):
+        await asyncio.sleep(0)
+        if event.attempt == 1:
+            raise SystemExit
+
+    async with scene.handling(handle):
+        assert await scene.outcomes(2) == ["error", "ok"]
+
+
+@on_asyncio
+async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stopped(scene):
+    async with scene.handling(scene.wait):
+        await scene.ready.wait()
+        [consumer] = scene.worker._supervisors[0]._consumers
+        [slot] = consumer._running
+        slot._task.cancel()
+        with pytest.raises(RuntimeError, match="other code cancelled one of its tasks"):
+            await scene.run
