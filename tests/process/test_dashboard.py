@@ -677,3 +677,29 @@ def test_see_the_running_jobs_and_stop_one(page, site):
             assert not second.stop_requested
         page.goto("#/event?" + urlencode({"topic": "exports", "id": MARKUP}))
         see(page, "It was stopped while it ran. A stop was requested by admin")
+
+
+@pytest.mark.long
+def test_a_button_in_a_row_spares_the_ids_other_events(page, site):
+    def publish(**options):
+        site.db.publish("reindex", "", message_id="doc", key="doc", replace=True, **options)
+
+    site.db.create_topic("reindex")
+    with site.db.consume("reindex", group="g", mode="shared") as events:
+        for _ in range(2):
+            publish()
+            events.receive(30).nack(delay=3600)
+        publish()
+        with events.receive(30) as job:
+            publish(after="1h")
+            log_in(page, "group?topic=reindex&name=g")
+            act(page, "Stop", "Stop 1 event?", "Stopped 1 event.")
+            assert job.wait_for_stop(30)
+        act(page, "Retry now", "Retry 1 event?", "Retried 1 event.")
+        events.receive(30).ack()
+    assert len(list(site.db.group_events("reindex", "g", state="retrying"))) == 1
+    page.goto("#/events?topic=reindex")
+    page.get_by_label("Select this row").check()
+    publish(after="2h")
+    act(page, "Cancel selected", "Cancel 1 event?", "Cancelled 0 events. Skipped 1.")
+    assert site.db.get("reindex", "doc").state == "pending"

@@ -1682,6 +1682,10 @@ export interface operations {
     cancel_event_by_query: {
         parameters: {
             query: {
+                /** @description The partition's number, from 0. */
+                partition?: number;
+                /** @description The event's place in its partition's publish order. */
+                offset?: number;
                 /** @description Whether to withdraw due events too, from the groups that have not started them. */
                 queued?: boolean;
                 /** @description Whether to do what `queued` does, and also stop the retries that wait. */
@@ -1736,6 +1740,10 @@ export interface operations {
     reschedule_event_by_query: {
         parameters: {
             query: {
+                /** @description The partition's number, from 0. */
+                partition?: number;
+                /** @description The event's place in its partition's publish order. */
+                offset?: number;
                 /** @description The event's key, as text. Events with the same key share a partition. */
                 key?: string | number;
                 /** @description The key in base64, in place of `key`. */

@@ -129,6 +129,25 @@ async def test_a_bulk_stop_takes_running_buffered_and_pending_events(db):
         assert await events.receive(1) is None
 
 
+@pytest.mark.parametrize("meanwhile", ["nothing", "many versions", "split", "restart"])
+async def test_a_stop_reaches_a_replaced_job_that_runs_on_after_its_expiry(node, db, meanwhile):
+    version = {"message_id": "a", "key": "k", "replace": True}
+    await db.publish("t", b"", expires_after=3, **version)
+    async with join(db, "shared") as events:
+        job = await start(events)
+        await trio.sleep(5)
+        for _ in range(20 if meanwhile == "many versions" else 0):
+            await db.publish("t", b"", until="started", **version)
+            await (await events.receive(1)).ack()
+        await db.publish("t", b"", after="1h", **version)
+        if meanwhile == "split":
+            await db.split_topic("t", 8)
+        if meanwhile == "restart":
+            await node.restart()
+        await stop(db)
+        assert await job.wait_for_stop(10)
+
+
 async def test_the_story_names_the_user(clock):
     async with secured_broker(clock) as (node, admin):
         await publish(admin, "a")

@@ -19,6 +19,7 @@ from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.proposals import WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import NotLeader, Overloaded
 
@@ -30,11 +31,12 @@ _RELINKED_MAX: Final = 256
 
 
 class Unfinished(NamedTuple):
-    """A fired event that has not expired, and that a group has not settled."""
+    """A fired event that a group has not settled, and that has not expired or may be running."""
 
     offset: int
     position: int
     key: bytes | None
+    is_expired: bool
 
 
 @dataclass(slots=True)
@@ -71,16 +73,17 @@ def first_unsettled(leader: Partition) -> int:
 async def unfinished_among(leader: Partition, offsets: Iterable[int]) -> list[Unfinished]:
     """Describe those of some fired events that have not ended in every group."""
     firings = await leader.firings(offsets)
-    return await _unfinished(leader, {offset: one.position for offset, one in firings.items()})
+    events = await _unfinished(leader, {offset: one.position for offset, one in firings.items()})
+    return [event for event in events if not event.is_expired]
 
 
-async def unfinished_before(leader: Partition, newest: int) -> list[Unfinished]:
-    """Return the unfinished events that had the id of the event at `newest`, the latest first."""
-    return (await unfinished_before_each(leader, [newest]))[0]
+async def unfinished_before_each(
+    leader: Partition, newest: list[int], *, with_expired: bool = False
+) -> list[list[Unfinished]]:
+    """Return the unfinished events that had the id of each event in `newest`, the latest first.
 
-
-async def unfinished_before_each(leader: Partition, newest: list[int]) -> list[list[Unfinished]]:
-    """Do as `unfinished_before` for many ids, whose links are followed together."""
+    `with_expired` includes those that may run on after their expiry.
+    """
     searches = active = [_Search([offset]) for offset in newest]
     while active:
         targets = await leader.earlier_offsets([search.path[-1] for search in active])
@@ -98,7 +101,7 @@ async def unfinished_before_each(leader: Partition, newest: list[int]) -> list[l
         if len(search.path) - 1 - len(found) > _FINISHED_MAX:
             kept = [search.path[0], *(event.offset for event in found)]
             _relink(leader, kept, dict(pairwise(search.path)))
-    return results
+    return [[one for one in found if with_expired or not one.is_expired] for found in results]
 
 
 async def _unfinished(leader: Partition, positions: Mapping[int, int]) -> list[Unfinished]:
@@ -120,11 +123,23 @@ async def _unfinished(leader: Partition, positions: Mapping[int, int]) -> list[U
         batch = page.batch
         for row, (offset, position) in enumerate(events[first : first + batch.count]):
             expires_ms = batch.expires(row)
-            if expires_ms is None or expires_ms > reached_ms:
-                found.append(Unfinished(offset, position, batch.key(row)))
+            is_expired = expires_ms is not None and expires_ms <= reached_ms
+            if not is_expired or _may_run(leader, position):
+                found.append(Unfinished(offset, position, batch.key(row), is_expired))
 
     await leader.events.visit(np.array([offset for offset, _ in events], np.int64), describe)
     return found
+
+
+def _may_run(leader: Partition, position: int) -> bool:
+    """Tell whether a consumer may hold an event: here, from before a split, or unknown to us."""
+    own = RunSet([(position, position + 1)])
+    for name, saved in leader.groups.items():
+        queue = leader.deliveries.queue(name)
+        is_leased = queue is not None and bool(queue.leases(position, position + 1))
+        if is_leased or position in saved.lent or leader.withdrawals.may_be_unknown(name, own):
+            return True
+    return False
 
 
 def _relink(leader: Partition, offsets: list[int], present: dict[int, int]) -> None:

@@ -218,17 +218,34 @@ class Stories:
             following = int(rows["position"][-1]) + 1 if len(rows) == _RETRY_ROWS else None
         else:
             rows = _retries_at(leader, group, {at for at in positions if at is not None})
+        return m.RetriedNow(NO_REQUEST, await self._make_due(leader, group, rows), following)
+
+    async def retry_at(self, leader: Partition, group: str, offset: int) -> bool:
+        """Make a group's waiting retry of one event due, and tell whether there was one."""
+        await self._broker.lookup(partial(self._broker.group, leader.id.topic, group))
+        position = await self._position_at(leader, group, offset)
+        if position is None or group not in leader.groups:
+            return False
+        return bool(await self._make_due(leader, group, _retries_at(leader, group, {position})))
+
+    async def _make_due(self, leader: Partition, group: str, rows: RetryRows) -> int:
         if len(rows):
             rows["due_ms"] = np.minimum(rows["due_ms"], self._clock.now_ms())
             await await_callback_in_time(partial(leader.retry_now, group, rows))
-        return m.RetriedNow(NO_REQUEST, len(rows), following)
+        return len(rows)
 
     async def _position(self, leader: Partition, group: str, message_id: bytes) -> int | None:
         """Return the position at which a group now has the event with this id, if that has fired."""
         found = await leader.read(leader.find, message_id)
-        if found is None or (firing := await _firing(leader, found)) is None:
+        if found is None or found.state is not EventState.FIRED:
             return None
-        stored, row, _ = await leader.events.one(found.offset)
+        return await self._position_at(leader, group, found.offset)
+
+    async def _position_at(self, leader: Partition, group: str, offset: int) -> int | None:
+        """Do as `_position` for the event at an offset."""
+        if (firing := await leader.firing(offset)) is None:
+            return None
+        stored, row, _ = await leader.events.one(offset)
         key = stored.batch.key(row)
         marks = MarkReader(leader)
         return (await self._trail(leader, group, firing.position, key, marks)).positions[-1]

@@ -83,24 +83,29 @@ class Withdrawer:
             outcome == "already_fired"
             and (found := await leader.read(leader.find, message_id)) is not None
         ):
-            firing = await leader.firing(found.offset)
-            if firing is not None:
-                position = firing.position
-                successors = {}
-                if retries:
-                    successors = await self._stories.successors(leader, found.offset, position)
-                own = RunSet([(position, position + 1)])
-                plan = await self._withdraw(
-                    leader, own, successors, retries=retries, stopped_by=user
-                )
-                outcome = _outcome(leader, own, plan)
+            outcome = await self.withdraw_at(leader, found.offset, retries=retries, user=user)
         [newest] = await leader.offsets_of([message_id])
-        events = [] if newest is None else await id_history.unfinished_before(leader, newest)
+        if newest is None:
+            return m.Changed(NO_REQUEST, outcome)
+        is_stop = user is not None
+        [events] = await id_history.unfinished_before_each(leader, [newest], with_expired=is_stop)
         positions = [one.position for one in events if is_named_by(one.key, request.key)]
         for own in _nearby(leader, positions):
             plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
             outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
+
+    async def withdraw_at(
+        self, leader: Partition, offset: int, *, retries: bool, user: str | None
+    ) -> Outcome:
+        """Withdraw one fired event. With the name of a `user`, also stop its running attempts."""
+        if (firing := await leader.firing(offset)) is None:
+            return "already_fired"
+        position = firing.position
+        successors = await self._stories.successors(leader, offset, position) if retries else {}
+        own = RunSet([(position, position + 1)])
+        plan = await self._withdraw(leader, own, successors, retries=retries, stopped_by=user)
+        return _outcome(leader, own, plan)
 
     async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
         """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""

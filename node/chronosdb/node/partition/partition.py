@@ -721,15 +721,17 @@ class Partition:
         due_ms: int | None,
         outcome: ChangeOutcome,
         key: bytes | None = None,
+        offset: int | None = None,
     ) -> None:
         """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None.
 
-        With `key`, an event that has a different key is not found.
+        With `key`, an event that has a different key is not found. `offset` names one of the id's
+        events instead of its newest.
 
         Raises:
             Overloaded: the node is stopping.
         """
-        self._committer.submit(ChangeProposal(message_id, due_ms, outcome, key))
+        self._committer.submit(ChangeProposal(message_id, due_ms, outcome, key, offset))
 
     def retry_now(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
         """Give a group's waiting retries new due times. Raises Overloaded or NotLeader."""

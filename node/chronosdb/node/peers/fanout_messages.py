@@ -29,6 +29,7 @@ from chronosdb.node.peers.split_messages import (
     SurveySplit,
 )
 from chronosdb.node.peers.stateless_messages import (
+    ChangeAt,
     RescheduleWhere,
     StatelessRequest,
     StatelessResponse,
@@ -541,6 +542,7 @@ _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
     AskLoans,
     AskQuota,
+    ChangeAt,
     CheckRuns,
     EraseKey,
     EraseCopies,

@@ -10,7 +10,7 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
 from chronosdb.node.api.kafka.producing import Sequenced
 from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
-from chronosdb.node.api.operations.leaders import ListLastLetters, RescheduleWhere
+from chronosdb.node.api.operations.leaders import ChangeAt, ListLastLetters, RescheduleWhere
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m
@@ -33,6 +33,7 @@ CALLS = {
     "cancel": ("change topic", ("t", 0, b"a")),
     "reschedule": ("change topic", ("t", 0, b"a", 1)),
     "reschedule_where": ("change topic", (RescheduleWhere("t", 0, 0, 1, None, None, 1, 1),)),
+    "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
     "read_replay": ("read topic", (REPLAY,)),

@@ -14,13 +14,20 @@ from chronosdb.node.api.operation import arguments_of, client_error
 from chronosdb.node.api.operations import groups, pending, stories
 from chronosdb.node.broker.router import Routable
 from chronosdb.node.peers.fanout_messages import ListLastLetters
-from chronosdb.node.peers.stateless_messages import RescheduleWhere
+from chronosdb.node.peers.stateless_messages import ChangeAction, ChangeAt, RescheduleWhere
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_LABEL_CHARS
 
-# Two requests are not in the client protocol, and front ends may not import `peers`.
-__all__ = ["LEADER_REQUESTS", "LeaderOperations", "ListLastLetters", "RescheduleWhere"]
+# Three requests are not in the client protocol, and front ends may not import `peers`.
+__all__ = [
+    "LEADER_REQUESTS",
+    "ChangeAction",
+    "ChangeAt",
+    "LeaderOperations",
+    "ListLastLetters",
+    "RescheduleWhere",
+]
 
 R = TypeVar("R", bound=m.Message)
 
@@ -33,7 +40,7 @@ class LeaderOperations(BaseSession):
     async def on_leader(self, request: Routable[R]) -> R:
         """Validate, authorize and run a request. If another node leads, see `forwards`."""
         message = cast("m.Call[Any]", request)
-        if isinstance(message, m.WithdrawRunning | m.WithdrawRunningWhere):
+        if isinstance(message, m.WithdrawRunning | m.WithdrawRunningWhere | ChangeAt):
             message = replace(message, user=self.principal.name[:MAX_LABEL_CHARS])
             request = cast("Routable[R]", message)
         declared = LEADER_REQUESTS[type(message)]

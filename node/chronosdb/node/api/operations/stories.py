@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from chronosdb.node.api import events
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import LeaderRequests
-from chronosdb.node.broker.router import SCAN
+from chronosdb.node.broker.router import SCAN, await_callback_in_time
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.stateless_messages import ChangeAt
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
+from chronosdb.wire.routing import Outcome
 
 requests: Final = LeaderRequests()
+
+#: The request by id whose feature level each action of a `ChangeAt` needs.
+_KINDS: Final[dict[str, type[m.Message]]] = {
+    "change": m.Change,
+    "retry": m.RetryNow,
+    "queued": m.Withdraw,
+    "retries": m.WithdrawRetries,
+    "running": m.WithdrawRunning,
+}
 
 
 @requests.declare("get_story", m.GetStory, Action.READ, SCAN)
@@ -54,6 +69,36 @@ async def _retry_now(backend: Backend, leader: Partition, request: m.RetryNow) -
 @requests.declare("withdraw", m.Withdraw, Action.CHANGE, SCAN, gated=True)
 async def _withdraw(backend: Backend, leader: Partition, request: m.Withdraw) -> m.Changed:
     return await backend.withdrawer.withdraw_one(leader, request)
+
+
+@requests.declare("change_at", ChangeAt, Action.CHANGE, SCAN, audited=True)
+async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> m.Changed:
+    kind = _KINDS[request.action]
+    require_level(backend.metadata.view, FeatureLevel(kind.level), kind.feature)
+    offset = request.offset
+    outcome: Outcome = "not_found"
+    if request.message_id not in await _ids_at(leader, offset):
+        return m.Changed(NO_REQUEST, outcome)
+    if request.action == "retry":
+        assert request.group is not None
+        if await backend.stories.retry_at(leader, request.group, offset):
+            outcome = "rescheduled"
+        return m.Changed(NO_REQUEST, outcome)
+    change = partial(leader.change, request.message_id, request.due_ms, offset=offset)
+    outcome = await await_callback_in_time(change)
+    if outcome == "already_fired" and request.action != "change":
+        retries = request.action != "queued"
+        user = request.user if request.action == "running" else None
+        outcome = await backend.withdrawer.withdraw_at(leader, offset, retries=retries, user=user)
+    return m.Changed(NO_REQUEST, outcome)
+
+
+async def _ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
+    """Return the id of the event at an offset, and the original one if it retries a dead letter."""
+    if not (offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)):
+        return ()
+    stored, row, _ = await leader.events.one(offset)
+    return stored.batch.message_id(row), as_published(stored.batch, row)[1].message_id
 
 
 @requests.declare(

@@ -46,6 +46,7 @@ class ChangeProposal:
     """Reschedules an event by id, or cancels it if `due_ms` is None.
 
     The result is "not_found" if the event was erased, or if `key` is given and does not match it.
+    With `offset`, only the event at that offset is meant. It is not found if it was replaced.
     """
 
     sheddable = False
@@ -59,8 +60,10 @@ class ChangeProposal:
         due_ms: int | None,
         outcome: ChangeOutcome,
         key: bytes | None = None,
+        offset: int | None = None,
     ) -> None:
         self._message_id = message_id
+        self._given_offset = offset
         self._key = key
         self._due_ms = due_ms
         self._outcome = outcome
@@ -70,13 +73,17 @@ class ChangeProposal:
 
     def decide(self, staging: Staging) -> Draft | None:
         """Build the CANCEL or MOVE record. Raises InvalidArgument for a disallowed due time."""
-        offset = self._offset(staging)
+        offset = self._offset(staging) if self._given_offset is None else self._given_offset
         if offset is None or not self._may_find(staging, offset):
             self._change = "not_found"
             return None
         event_state = staging.event_state(offset)
+        is_cancelled = event_state is EventState.CANCELLED
+        if is_cancelled and self._given_offset is not None and self._offset(staging) != offset:
+            self._change = "not_found"
+            return None
         if event_state is not EventState.PENDING:
-            self._change = "cancelled" if event_state is EventState.CANCELLED else "already_fired"
+            self._change = "cancelled" if is_cancelled else "already_fired"
             is_repeat = self._change == "cancelled" and self._due_ms is None
             if is_repeat and cancel_results.is_new_repeat(staging, offset):
                 return cancel_results.note_repeats(staging, [offset])[0]

@@ -8,6 +8,7 @@ from typing import Any, Final, cast
 
 from chronosdb.common import bulk
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
+from chronosdb.node.api.operations.leaders import ChangeAction, ChangeAt
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -26,8 +27,9 @@ from chronosdb.node.frontends.http.models import (
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
+from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound, ProtocolError
 from chronosdb.wire.event import check_message_id
+from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
 from chronosdb.wire.text import quoted
 
@@ -36,6 +38,12 @@ routes: Final = Routes("Events")
 _EVENT: Final = "/topics/{topic}/events/{message_id:path}"
 #: URL parsers and proxies rewrite paths that hold "//" or "..", but leave a query alone.
 _EVENT_BY_QUERY: Final = "/topics/{topic}/event"
+_ACTIONS: Final[dict[type[m.Withdraw] | None, ChangeAction]] = {
+    None: "change",
+    m.Withdraw: "queued",
+    m.WithdrawRetries: "retries",
+    m.WithdrawRunning: "running",
+}
 
 
 class Lookup(Keyed):
@@ -44,8 +52,15 @@ class Lookup(Keyed):
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
 
 
-class Target(Keyed, kw_only=True):
-    """An event's id, and its key if known."""
+class Placed(Keyed):
+    """The event's key, if known. `partition` and `offset` together name just one of an id's events."""
+
+    partition: PartitionId | None = None
+    offset: Count | None = None
+
+
+class Target(Placed, kw_only=True):
+    """An event's id, and its key or its place if known."""
 
     message_id: MessageId
 
@@ -56,11 +71,11 @@ class TargetLookup(Lookup, kw_only=True):
     message_id: MessageId
 
 
-class Cancellation(Keyed):
+class Cancellation(Placed):
     """The event's key, if known. `queued` also withdraws a due event that no handler has started.
 
     `retries` does the same, and also stops a retry that waits. `running` also stops the attempts
-    that are running.
+    that are running. `partition` and `offset` together name just one of an id's events.
     """
 
     queued: bool = False
@@ -107,7 +122,10 @@ async def cancel_event(
         return cast("Outcome", (await call.session.on_leader(kind(0, *event, **options))).outcome)
 
     cancel = withdraw if kind else call.session.cancel
-    outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
+    if place := place_of(query.partition, query.offset):
+        outcome = await _change_at(call, topic, message_id, place, _ACTIONS[kind])
+    else:
+        outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
         too_late = "ended" if query.running else "been started" if kind else "fired"
         raise _too_late(message_id, f"has already {too_late}", outcome)
@@ -116,12 +134,16 @@ async def cancel_event(
 
 @routes.patch(_EVENT)
 async def reschedule_event(
-    call: Call, topic: Name, message_id: MessageId, query: Keyed, body: NewTime
+    call: Call, topic: Name, message_id: MessageId, query: Placed, body: NewTime
 ) -> Changed:
     """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
     due = new_due_ms(body.at, body.after, call.now_ms())
-    move = partial(call.session.reschedule, due_ms=NOW if due is None else due)
-    outcome = await _change(call, topic, message_id, query.raw_key(), move)
+    due = NOW if due is None else due
+    if place := place_of(query.partition, query.offset):
+        outcome = await _change_at(call, topic, message_id, place, "change", due=due)
+    else:
+        move = partial(call.session.reschedule, due_ms=due)
+        outcome = await _change(call, topic, message_id, query.raw_key(), move)
     if outcome != "rescheduled":
         reason = "was cancelled" if outcome == "cancelled" else "has already fired"
         raise _too_late(message_id, reason, outcome)
@@ -226,11 +248,48 @@ async def _change(
     return outcome
 
 
+def place_of(partition: int | None, offset: int | None) -> tuple[int, int] | None:
+    """Return the partition and the offset that a request names, if it names them."""
+    if partition is not None and offset is not None:
+        return partition, offset
+    if partition is not None or offset is not None:
+        raise InvalidArgument("give both partition and offset, or neither")
+    return None
+
+
+async def send_change(call: Call, request: ChangeAt) -> Outcome:
+    """Have a partition's leader change the event at an offset."""
+    try:
+        return cast("Outcome", (await call.retry(call.session.on_leader, request)).outcome)
+    except ProtocolError as error:
+        raise Conflict(
+            "the partition's leader is too old to change an event by its offset:"
+            " finish the upgrade, or name the event by its id alone"
+        ) from error
+
+
+async def _change_at(
+    call: Call,
+    topic: str,
+    message_id: str,
+    place: tuple[int, int],
+    action: ChangeAction,
+    *,
+    due: int | None = None,
+) -> Outcome:
+    """Apply a change to the event at a place, and return the outcome. Raises NotFound."""
+    request = ChangeAt(topic, *place, check_message_id(message_id), action, due)
+    if (outcome := await send_change(call, request)) == "not_found":
+        raise _unknown(topic, message_id, f" at offset {place[1]} of partition {place[0]}")
+    return outcome
+
+
 def _too_late(message_id: str, reason: str, outcome: Outcome) -> Conflict:
     return Conflict(f"event {quoted(message_id)} {reason}", details={"outcome": outcome})
 
 
-def _unknown(topic: str, message_id: str) -> NotFound:
+def _unknown(topic: str, message_id: str, where: str = "") -> NotFound:
     return NotFound(
-        f"topic {topic!r} has no event {quoted(message_id)}", details={"outcome": "not_found"}
+        f"topic {topic!r} has no event {quoted(message_id)}{where}",
+        details={"outcome": "not_found"},
     )

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 from msgspec import Meta
 
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.leaders import ChangeAt
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -27,13 +28,19 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.openapi import object_type
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
-from chronosdb.node.frontends.http.routes.events import TargetLookup, find_one, reply_fields
+from chronosdb.node.frontends.http.routes.events import (
+    TargetLookup,
+    find_one,
+    place_of,
+    reply_fields,
+    send_change,
+)
 from chronosdb.node.frontends.http.routes.groups import GROUP
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import check_message_id
-from chronosdb.wire.messages.base import Count
+from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS, ActiveState
 
@@ -88,13 +95,20 @@ class GroupEventQuery(Input):
 
 
 class RetrySelection(Input):
-    """The ids of events that wait for a retry. Otherwise set `all`."""
+    """The ids of events that wait for a retry. Otherwise set `all`.
+
+    With a single id, `partition` and `offset` together name just one of its events.
+    """
 
     ids: Annotated[list[MessageId | int], Meta(max_length=MAX_RETRY_IDS)] | None = None
     all: bool = False
     cursor: Cursor = ""
+    partition: PartitionId | None = None
+    offset: Count | None = None
 
     def __post_init__(self) -> None:
+        if place_of(self.partition, self.offset) and len(self.ids or ()) != 1:
+            raise InvalidArgument("partition and offset need exactly one id in ids")
         if self.all == (self.ids is not None):
             raise InvalidArgument('give either ids, or "all": true for every waiting retry')
 
@@ -174,6 +188,10 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
     partitions = await call.partitions(Action.CHANGE, topic)
     result = Affected()
     ids = None if body.ids is None else [check_message_id(str(one)) for one in body.ids]
+    if ids and (place := place_of(body.partition, body.offset)):
+        outcome = await send_change(call, ChangeAt(topic, *place, ids[0], "retry", group=group))
+        result.count = int(outcome == "rescheduled")
+        return result
 
     async def step(partition: int, position: int | None) -> int | None:
         done = await call.session.on_leader(

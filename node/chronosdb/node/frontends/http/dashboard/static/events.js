@@ -1,15 +1,7 @@
 // Lists and searches events, shows one, and cancels, restores, reschedules or fires them.
 
 import { eachTopic, get, nullIf, overview, path, query, request, topicIn } from "./api.js";
-import {
-  PREVIEW_BYTES,
-  details,
-  eventLink,
-  fetchEvent,
-  keyLink,
-  keyOf,
-  preview,
-} from "./content.js";
+import { PREVIEW_BYTES, details, eventLink, fetchEvent, keyLink, preview } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
 import { content, inputTime, moment, plural } from "./format.js";
@@ -97,9 +89,9 @@ const STATES = {
 
 const stateOf = (params) => (Object.hasOwn(STATES, params.state) ? params.state : "pending");
 
-const targetOf = (topic, event, options) =>
-  path`/topics/${topic}/event` +
-  query({ message_id: event.message_id, ...keyOf(event), ...options });
+/** Name exactly this event. Its id alone would also reach the id's earlier and later events. */
+const targetOf = (topic, { message_id, partition, offset }, options) =>
+  path`/topics/${topic}/event` + query({ message_id, partition, offset, ...options });
 const placeOf = (topic) => (event) => `${topic}/${event.partition}/${event.offset}`;
 
 export async function events(params) {

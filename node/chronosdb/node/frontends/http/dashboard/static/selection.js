@@ -49,11 +49,12 @@ export const eachRow = (rows, send) => ({
   async run(_resume, fields) {
     const results = await Promise.allSettled(rows.map(async (row) => send(row, fields)));
     const errors = results.flatMap((result) => result.reason ?? []);
-    const count = rows.length - errors.length;
+    const skipped = errors.length + results.filter(({ value }) => value?.count === 0).length;
+    const count = rows.length - skipped;
     const fault = errors.find(({ status }) => ![404, 409].includes(status));
     if (fault) throw count ? new Error(`${count} of ${rows.length} done. ${fault.message}`) : fault;
     const partly = results.filter(({ value }) => value?.outcome === "partly_cancelled").length;
     const note = partly ? ` A group had already started ${partly}.` : "";
-    return { count, skipped: errors.length, note };
+    return { count, skipped, note };
   },
 });

@@ -4,6 +4,7 @@ import { path, request } from "./api.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { letterActions } from "./letters.js";
+import { eachRow } from "./selection.js";
 import {
   badge,
   button,
@@ -106,8 +107,7 @@ function sentence({ state, attempt, next_ts, worker, letter_state }) {
 
 function tools(topic, event, { group, state, letter_id, letter_state }) {
   const subject = `${event.message_id} in ${topic}`;
-  if (state === "retrying")
-    return retryButton("Retry now", topic, group, subject, () => ({ ids: [event.message_id] }));
+  if (state === "retrying") return retryButton("Retry now", topic, group, subject, () => [event]);
   return (
     state === "dead" &&
     letter_id && [
@@ -133,18 +133,32 @@ function attempt(failed, isLast) {
   );
 }
 
-/** Make a button that makes waiting retries due. `select(button)` returns `ids` or `all`. */
-export const retryButton = (label, topic, group, subject, select, count) =>
-  button(label, (press) => {
-    const selection = select(press.target);
+const retryAction = (group, subject) => ({
+  verb: "Retry",
+  done: "Retried",
+  noun: "event",
+  subject,
+  effect: `The next attempt in ${group} becomes due now. While the group is paused, it waits.`,
+});
+const sendRetry = (topic, group, selection) =>
+  request("POST", path`/topics/${topic}/groups/${group}/retry`, selection);
+
+/** Make a button that makes the waiting retries of the events `chosen(button)` due. */
+export const retryButton = (label, topic, group, subject, chosen) =>
+  button(label, (press) =>
     confirm({
-      verb: "Retry",
-      done: "Retried",
-      noun: "event",
-      subject,
-      effect: `The next attempt in ${group} becomes due now. While the group is paused, it waits.`,
-      count: () => ({ count: selection.ids?.length ?? count, isRough: selection.all }),
-      run: (resume) =>
-        request("POST", path`/topics/${topic}/groups/${group}/retry`, { ...selection, ...resume }),
-    });
-  });
+      ...retryAction(group, subject),
+      ...eachRow(chosen(press.target), ({ message_id, partition, offset }) =>
+        sendRetry(topic, group, { ids: [message_id], partition, offset }),
+      ),
+    }),
+  );
+
+export const retryAllButton = (topic, group, count) =>
+  button("Retry all now", () =>
+    confirm({
+      ...retryAction(group, `All retrying events of ${group}`),
+      count: () => ({ count, isRough: true }),
+      run: (resume) => sendRetry(topic, group, { all: true, ...resume }),
+    }),
+  );

@@ -5,7 +5,7 @@ import { PREVIEW_BYTES, eventLink, preview } from "./content.js";
 import { h } from "./dom.js";
 import { withdrawButton } from "./events.js";
 import { selectable } from "./selection.js";
-import { retryButton, workerName } from "./story.js";
+import { retryAllButton, retryButton, workerName } from "./story.js";
 import { badge, card, failure, fromNow, link, linkButton, mono, muted, pager, table } from "./widgets.js";
 
 /** The most running jobs that are shown. */
@@ -43,7 +43,7 @@ async function listOf(params, state, count) {
   const rows = page.events.filter(({ outcome }) => outcome.state === state);
   const id = ["Id", (event) => eventLink(topic, event)];
   const attempt = ["Attempt", ({ outcome }) => outcome.attempt, "number"];
-  const retry = (label, subject, select) => retryButton(label, topic, name, subject, select, count);
+  const retry = (label, subject, chosen) => retryButton(label, topic, name, subject, chosen);
   const stop = (event) =>
     event.outcome.stop_ts
       ? badge("stopping", "warn")
@@ -68,24 +68,18 @@ async function listOf(params, state, count) {
         ["Last reason", ({ outcome }) => mono(outcome.failures.at(-1)?.reason ?? ""), "rest"],
         [
           "",
-          ({ message_id }) =>
-            retry("Retry now", `${message_id} in ${topic}`, () => ({ ids: [message_id] })),
+          (event) => retry("Retry now", `${event.message_id} in ${topic}`, () => [event]),
           "actions",
         ],
       ],
       (event) => `${event.partition}/${event.offset}`,
-      (ticked) =>
-        retry("Retry selected now", `The selected events in ${topic}`, (pressed) => ({
-          ids: ticked(pressed).map((event) => event.message_id),
-        })),
+      (ticked) => retry("Retry selected now", `The selected events in ${topic}`, ticked),
     );
   return card(
     [isRetrying ? "Retrying" : "Running", !rows.length && muted("none")],
     [
       params.state && linkButton("Back to both lists", "group", { topic, name }),
-      isRetrying &&
-        count > 0 &&
-        retry("Retry all now", `All retrying events of ${name}`, () => ({ all: true })),
+      isRetrying && count > 0 && retryAllButton(topic, name, count),
     ],
     rows.length > 0 && (isRetrying ? retrying() : running()),
     params.state
