@@ -8,8 +8,13 @@ import type { Handler, Report } from "./options.js";
 
 interface Call {
   readonly controller: AbortController;
-  readonly timer: NodeJS.Timeout;
-  /** Whether the event was settled before the call returned, after a timeout or an interruption. */
+  /** Ends the call's time to run, and after a timeout or an interruption, its time to clean up. */
+  timer: NodeJS.Timeout;
+  /** Whether the handler has read its signal. */
+  hasSignal: boolean;
+  /** After a timeout or an interruption: how the event is settled, whatever the call returns. */
+  verdict?: Verdict;
+  /** Whether the event was settled with that verdict. */
   isSettled: boolean;
 }
 
@@ -24,6 +29,8 @@ interface Host {
 
 /** The weight of the latest call in the mean duration. */
 const SMOOTHING = 0.2;
+/** How long the event of an aborted call stays leased, so that its retry finds it cleaned up. */
+const UNWIND_MS = 3000;
 const INTERRUPTED: Verdict = { release: { started: true } };
 
 export class Calls {
@@ -58,7 +65,7 @@ export class Calls {
   start(lease: Lease): void {
     if (lease.suspicion === ALONE) this.#isolate(lease);
     const timer = setTimeout(() => this.#timeOut(lease, call), this.#host.timeoutMs);
-    const call = { controller: new AbortController(), timer, isSettled: false };
+    const call = { controller: new AbortController(), timer, hasSignal: false, isSettled: false };
     this.#calls.set(lease, call);
     // What a call puts into an AsyncLocalStorage, such as its tenant, must not reach the next.
     void new AsyncResource("chronosdb.call").runInAsyncScope(() => this.#run(lease, call));
@@ -72,7 +79,7 @@ export class Calls {
     this.#calls.get(lease)?.controller.abort(reason);
   }
 
-  /** Abort all calls, and release their events. */
+  /** Abort all calls, and release each event once its call has cleaned up. */
   interrupt(): void {
     for (const [lease, call] of this.#calls) {
       const reason = new ChronosError("closed", "the worker's grace period ended during the call");
@@ -94,26 +101,26 @@ export class Calls {
     const { controller } = call;
     const { handler, report } = this.#host;
     const startedAt = performance.now();
-    const use = { hasSignal: false };
     try {
       const result: unknown = await handler(lease.event, {
         get signal() {
-          use.hasSignal = true;
+          call.hasSignal = true;
           return controller.signal; // Node creates it on first use, which is slow.
         },
       });
       if (result instanceof RetryLater || result instanceof Reject) throw result;
       // A handler that has never looked at its signal has done all its work.
-      const isStopped = lease.isStopping && use.hasSignal;
-      if (!call.isSettled) this.#host.settle(lease, isStopped ? INTERRUPTED : "ack");
+      const isStopped = lease.isStopping && call.hasSignal;
+      if (!call.verdict) this.#host.settle(lease, isStopped ? INTERRUPTED : "ack");
     } catch (error) {
       const isIntended = error instanceof RetryLater || error instanceof Reject;
       if (!isIntended && !isAbort(error, controller.signal)) report(error, lease.event);
       const isStopped = lease.isStopping && isAbort(error, controller.signal);
-      if (!call.isSettled)
+      if (!call.verdict)
         this.#host.settle(lease, isStopped ? INTERRUPTED : { nack: nackFor(error) });
     } finally {
       clearTimeout(call.timer);
+      this.#settleAborted(lease, call);
       this.#calls.delete(lease);
       const tookMs = performance.now() - startedAt;
       this.meanMs = SMOOTHING * tookMs + (1 - SMOOTHING) * (this.meanMs ?? tookMs);
@@ -128,16 +135,27 @@ export class Calls {
     this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error);
   }
 
-  /**
-   * Settle the event of a call that is still running, report `reason`, and abort the call's signal.
-   */
+  /** Abort a running call, and settle its event when it has returned or has had `UNWIND_MS`. */
   #end(lease: Lease, call: Call, verdict: Verdict, reason: ChronosError): void {
-    if (call.isSettled) return;
-    call.isSettled = true;
+    if (call.verdict) return;
+    const { report } = this.#host;
+    call.verdict = verdict;
     clearTimeout(call.timer);
-    this.#host.settle(lease, verdict);
-    this.#host.report(reason, lease.event);
+    if (call.hasSignal) {
+      call.timer = setTimeout(() => {
+        const problem = `the call still runs ${UNWIND_MS} ms after it was aborted`;
+        report(reason.with({ message: `${problem}; its event is handed back` }), lease.event);
+        this.#settleAborted(lease, call);
+      }, UNWIND_MS);
+    } else this.#settleAborted(lease, call);
+    report(reason, lease.event);
     call.controller.abort(reason);
+  }
+
+  #settleAborted(lease: Lease, call: Call): void {
+    if (!call.verdict || call.isSettled) return;
+    call.isSettled = true;
+    this.#host.settle(lease, call.verdict);
     this.#host.onProgress();
   }
 }

@@ -19,6 +19,8 @@ const BUFFERED_MS_MAX = 200;
 const BUFFERED_BYTES_MAX = 16 * 1024 * 1024;
 /** After the grace period, the last verdicts get this long to reach a node. */
 const LEAVE_MS = 2000;
+/** If calls have used that time to clean up, their verdicts get this long. */
+const LEAVE_MS_MIN = 1000;
 const UNSTARTED: Verdict = { release: { started: false } };
 const WAIT_MS_MAX = 60_000;
 
@@ -94,7 +96,7 @@ export class Worker {
 
   /**
    * Take no more events, hand back those that have not started, and wait for the running calls and
-   * their acks. Calls that outlast the grace period are aborted, and their events handed back.
+   * their acks. Calls that outlast the grace period are aborted, and get 3 s to clean up.
    */
   async close(options: CloseOptions = {}): Promise<void> {
     this.#stop(graceMs(options));
@@ -125,16 +127,19 @@ export class Worker {
     // If this fails, the events of the open pull wait for the ack timeout, and use up no attempt.
     const left = this.#group.leave().catch(() => undefined);
     for (const lease of this.#suspects.splice(0)) this.#settler.add(lease, UNSTARTED);
+    let leaveAt: number | undefined;
     let giveUp: NodeJS.Timeout | undefined;
     for (;;) {
       this.#handBack(Infinity);
       const interruptAt = this.#interruptAt ?? 0;
       if (performance.now() >= interruptAt) {
         this.#calls.interrupt();
-        giveUp ??= setTimeout(() => this.#group.abort(), LEAVE_MS);
+        leaveAt ??= performance.now() + LEAVE_MS;
+        const leftMs = Math.max(leaveAt - performance.now(), LEAVE_MS_MIN);
+        if (!this.#calls.unsettled) giveUp ??= setTimeout(() => this.#group.abort(), leftMs);
       }
       if (!this.#isPulling && !this.#calls.unsettled && this.#settler.unsettled === 0) break;
-      await this.#nextChange(giveUp ? Infinity : interruptAt);
+      await this.#nextChange(leaveAt ? Infinity : interruptAt);
     }
     await left;
     clearTimeout(giveUp);
