@@ -76,6 +76,29 @@ async def hang():
     await asyncio.sleep(600)
 
 
+@task(takes_context=True)
+async def export(context, folder, cleanup_s=0.01):
+    """Hang in the first attempt, with a lock whose release awaits. Later, return its state."""
+    lock = Path(folder, "lock")
+    if context.attempt > 1:
+        return "held" if lock.exists() else "free"  # noqa: ASYNC240
+    lock.touch()  # noqa: ASYNC240
+    try:
+        await asyncio.sleep(600)
+    finally:
+        await asyncio.sleep(cleanup_s)
+        await asyncio.to_thread(lock.unlink)
+
+
+@task
+async def asks_for_stops(folder):
+    event = current_event()
+    Path(folder, "asks").touch()  # noqa: ASYNC240
+    await asyncio.to_thread(event.wait_for_stop, 600)
+    await asyncio.sleep(0.05)
+    Path(folder, "saved").touch()  # noqa: ASYNC240
+
+
 @task
 def crash():
     os.kill(os.getpid(), signal.SIGKILL)

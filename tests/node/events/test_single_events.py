@@ -111,7 +111,7 @@ async def test_any_node_takes_the_request_unless_the_leader_is_too_old(clock, mo
         return envelope
 
     async with cluster_api(clock) as (api, _):
-        stored = await api.call("POST", "/topics/t/events", 201, message_id="a", json=1, after="1h")
+        stored = await api.post("/topics/t/events", message_id="a", json=1, after="1h")
         query = {name: stored[name] for name in ("message_id", "partition", "offset")}
 
         async def statuses():

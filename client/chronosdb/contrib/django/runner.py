@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.db import close_old_connections, reset_queries
 from django.utils import timezone
 
@@ -16,6 +17,7 @@ from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLa
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.contrib.django import records, spans
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
+from chronosdb.contrib.django.cancelling import CANCELLER, Interrupted, Stopped
 from chronosdb.contrib.django.current import RUNNING
 from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.recurring import DECLARED_BY
@@ -133,7 +135,7 @@ class Runner:
             framework.signals.task_started.send(sender, task_result=result)
             # Copies, because the task may change its arguments, and the result keeps them.
             args, kwargs = framework.normalize_json([result.args, result.kwargs])
-            value = task.call(*context, *args, **kwargs)
+            value = _call(task, [*context, *args], kwargs)
             has_returned = True
             if event._delivery._has_stopped:  # noqa: SLF001 - not public
                 raise TaskAbandoned("the task was stopped")  # noqa: TRY301 - it fails the result
@@ -142,6 +144,8 @@ class Runner:
                 result, status="SUCCESSFUL", finished_at=timezone.now(), _return_value=value
             )
             payload = records.encode(result)
+        except Interrupted:
+            raise  # As after a crash, the result stays RUNNING until the task is repeated.
         except BaseException as error:  # noqa: BLE001 - even SystemExit fails only this task
             records.fail(result, error)
             spans.describe(task.module_path, error)
@@ -264,6 +268,16 @@ class Runner:
                     raise
             else:
                 return
+
+
+def _call(task: Any, args: list[Any], kwargs: dict[str, Any]) -> object:
+    """Do as `task.call`, but so that an `async def` task can be cancelled."""
+    if (canceller := CANCELLER.get()) is None or not iscoroutinefunction(task.func):
+        return task.call(*args, **kwargs)
+    try:
+        return async_to_sync(canceller.run)(lambda: task.acall(*args, **kwargs))
+    except Stopped as error:
+        raise TaskAbandoned("the task was stopped") from error.__cause__
 
 
 @contextmanager

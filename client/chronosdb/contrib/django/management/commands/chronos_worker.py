@@ -21,6 +21,7 @@ from typing_extensions import override
 
 from chronosdb.client import ChronosError, Client, Worker, WorkerStuck, connect, sync
 from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.cancelling import cancel_async_tasks
 from chronosdb.contrib.django.convergence import Convergence
 from chronosdb.contrib.django.frameworks import project_framework
 from chronosdb.contrib.django.runner import Runner
@@ -102,6 +103,7 @@ class Command(BaseCommand):
                 lifespan=lifespan,
                 concurrency=options["concurrency"],
             )
+            worker.middleware(cancel_async_tasks)
             queues = _queues(backend, options["queue_name"])
             schedules = Convergence(backend)
             schedules.step()
