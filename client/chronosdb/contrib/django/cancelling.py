@@ -76,7 +76,7 @@ class Canceller:
             with suppress(RuntimeError):  # The loop is closed, so the task has ended.
                 loop.call_soon_threadsafe(self._cancel, signal)
 
-        self._ended = ended = Future()
+        self._ended = ended = Future[None]()
         self._task = asyncio.current_task()
         self._interrupted.add_done_callback(cancel_soon)
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -19,7 +19,6 @@ from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.effects import RESULT_BYTES
 from chronosdb.node.partition.writing.proposals import WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import NotLeader, Overloaded
 
@@ -73,16 +72,21 @@ def first_unsettled(leader: Partition) -> int:
 async def unfinished_among(leader: Partition, offsets: Iterable[int]) -> list[Unfinished]:
     """Describe those of some fired events that have not ended in every group."""
     firings = await leader.firings(offsets)
-    events = await _unfinished(leader, {offset: one.position for offset, one in firings.items()})
-    return [event for event in events if not event.is_expired]
+    positions = {offset: one.position for offset, one in firings.items()}
+    return await _unfinished(leader, positions, lambda _: False)
 
 
 async def unfinished_before_each(
-    leader: Partition, newest: list[int], *, with_expired: bool = False
+    leader: Partition,
+    newest: list[int],
+    may_run: Callable[[int], bool],
+    *,
+    with_expired: bool = False,
 ) -> list[list[Unfinished]]:
     """Return the unfinished events that had the id of each event in `newest`, the latest first.
 
-    `with_expired` includes those that may run on after their expiry.
+    A job can run on after its event has expired. Such an event stays linked while `may_run` is true
+    of its position, and is returned if `with_expired` is set.
     """
     searches = active = [_Search([offset]) for offset in newest]
     while active:
@@ -95,7 +99,7 @@ async def unfinished_before_each(
             if target is not None and search.step(target, firings.get(target), first)
         ]
     positions = {offset: at for search in searches for offset, at in search.positions.items()}
-    events = {event.offset: event for event in await _unfinished(leader, positions)}
+    events = {event.offset: event for event in await _unfinished(leader, positions, may_run)}
     results = [[events[at] for at in search.positions if at in events] for search in searches]
     for search, found in zip(searches, results, strict=True):
         if len(search.path) - 1 - len(found) > _FINISHED_MAX:
@@ -104,7 +108,9 @@ async def unfinished_before_each(
     return [[one for one in found if with_expired or not one.is_expired] for found in results]
 
 
-async def _unfinished(leader: Partition, positions: Mapping[int, int]) -> list[Unfinished]:
+async def _unfinished(
+    leader: Partition, positions: Mapping[int, int], may_run: Callable[[int], bool]
+) -> list[Unfinished]:
     """Describe the unfinished ones of some fired events, given their positions by offset."""
     events = list(positions.items())
     if leader.groups:
@@ -124,22 +130,11 @@ async def _unfinished(leader: Partition, positions: Mapping[int, int]) -> list[U
         for row, (offset, position) in enumerate(events[first : first + batch.count]):
             expires_ms = batch.expires(row)
             is_expired = expires_ms is not None and expires_ms <= reached_ms
-            if not is_expired or _may_run(leader, position):
+            if not is_expired or may_run(position):
                 found.append(Unfinished(offset, position, batch.key(row), is_expired))
 
     await leader.events.visit(np.array([offset for offset, _ in events], np.int64), describe)
     return found
-
-
-def _may_run(leader: Partition, position: int) -> bool:
-    """Tell whether a consumer may hold an event: here, from before a split, or unknown to us."""
-    own = RunSet([(position, position + 1)])
-    for name, saved in leader.groups.items():
-        queue = leader.deliveries.queue(name)
-        is_leased = queue is not None and bool(queue.leases(position, position + 1))
-        if is_leased or position in saved.lent or leader.withdrawals.may_be_unknown(name, own):
-            return True
-    return False
 
 
 def _relink(leader: Partition, offsets: list[int], present: dict[int, int]) -> None:

@@ -102,7 +102,7 @@ class Superseder:
         if fired.is_repeat:
             repeated = [one for one in calls if one.terms.until_started]
             replacements |= await _last_replacements(leader, repeated)
-        histories = await id_history.unfinished_before_each(leader, list(replacements.values()))
+        histories = await self._withdrawer.earlier(leader, list(replacements.values()))
         superseded = {
             event.position
             for (_, key), events in zip(replacements, histories, strict=True)

@@ -87,13 +87,35 @@ class Withdrawer:
         [newest] = await leader.offsets_of([message_id])
         if newest is None:
             return m.Changed(NO_REQUEST, outcome)
-        is_stop = user is not None
-        [events] = await id_history.unfinished_before_each(leader, [newest], with_expired=is_stop)
+        [events] = await self.earlier(leader, [newest], with_expired=user is not None)
         positions = [one.position for one in events if is_named_by(one.key, request.key)]
         for own in _nearby(leader, positions):
             plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
             outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
+
+    async def earlier(
+        self, leader: Partition, newest: list[int], *, with_expired: bool = False
+    ) -> list[list[id_history.Unfinished]]:
+        """Return the unfinished events that had the id of each event in `newest`."""
+        may_run = partial(self._may_run, leader)
+        return await id_history.unfinished_before_each(
+            leader, newest, may_run, with_expired=with_expired
+        )
+
+    def _may_run(self, leader: Partition, position: int) -> bool:
+        """Tell whether a consumer may hold an event: here, from before a split, or unknown to us."""
+        own = RunSet([(position, position + 1)])
+        ack_timeout_ms = self._ack_timeouts(leader)
+        for name, saved in leader.groups.items():
+            queue = leader.deliveries.queue(name)
+            if (
+                queue is not None and queue.leases(position, position + 1)
+            ) or position in saved.lent:
+                return True
+            if leader.withdrawals.unknown_for_ms(name, own, ack_timeout_ms(name)):
+                return True
+        return False
 
     async def withdraw_at(
         self, leader: Partition, offset: int, *, retries: bool, user: str | None
@@ -118,7 +140,7 @@ class Withdrawer:
         fired = {i: offset for i, offset in newest.items() if outcomes[i] == "already_fired"}
         firings = await leader.firings(fired.values())
         own = [(i, firings[offset].position) for i, offset in fired.items() if offset in firings]
-        histories = await id_history.unfinished_before_each(leader, list(newest.values()))
+        histories = await self.earlier(leader, list(newest.values()))
         earlier = [
             (i, event.position)
             for i, events in zip(newest, histories, strict=True)
@@ -278,15 +300,9 @@ class Withdrawer:
         *,
         spares_unknown: bool,
     ) -> Plan:
-        topic = leader.id.topic
         withdrawals = leader.withdrawals
         kafka = self._kafka_groups(leader)
-        policy = self._broker.retry_policy(topic)
-        own = {info.group: policy.overridden(info.controls) for info in self._broker.groups(topic)}
-
-        def ack_timeout_ms(name: str) -> int:
-            return own.get(name, policy).ack_timeout_ms
-
+        ack_timeout_ms = self._ack_timeouts(leader)
         unknown = {
             name
             for name in leader.groups
@@ -300,6 +316,13 @@ class Withdrawer:
             if name in successors:
                 withdrawals.stop_successor(plan, name, successors[name], ack_timeout_ms(name))
         return plan
+
+    def _ack_timeouts(self, leader: Partition) -> Callable[[str], int]:
+        """Return a function from a group's name to its ack timeout in ms."""
+        topic = leader.id.topic
+        policy = self._broker.retry_policy(topic)
+        own = {info.group: policy.overridden(info.controls) for info in self._broker.groups(topic)}
+        return lambda name: own.get(name, policy).ack_timeout_ms
 
     def _kafka_groups(self, leader: Partition) -> set[str]:
         return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}

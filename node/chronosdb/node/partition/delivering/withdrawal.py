@@ -267,20 +267,14 @@ class Withdrawals:
 
         The result is 0 once all members have reported their leases, or those have timed out.
         """
-        if not self.may_be_unknown(name, positions):
-            return 0
-        group = self._dispatcher.opened_group(name)
-        left_ms = self._lost[name][1] + ack_timeout_ms - self._clock.monotonic_ms()
-        if left_ms <= 0 and group is not None and group.queue.withheld:
-            left_ms = 1  # The grace period is longer than the ack timeout.
-        return max(left_ms, 0)
-
-    def may_be_unknown(self, name: str, positions: RunSet) -> bool:
-        """Tell whether a member that has not reported its leases may have been sent `positions`."""
         group = self._dispatcher.opened_group(name)
         if name not in self._lost or (group is not None and group.grace.is_complete):
-            return False
-        return bool(_common(self._lost[name][0], positions))
+            return 0
+        unknown, since_ms = self._lost[name]
+        left_ms = since_ms + ack_timeout_ms - self._clock.monotonic_ms()
+        if left_ms <= 0 and group is not None and group.queue.withheld:
+            left_ms = 1  # The grace period is longer than the ack timeout.
+        return left_ms if left_ms > 0 and _common(unknown, positions) else 0
 
     def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
         """Raise Overloaded if a consumer may hold one of the `fresh` events under a lost lease."""
