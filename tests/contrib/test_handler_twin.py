@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -135,15 +136,20 @@ async def _comes_true(condition):
 
 async def compare(server, body, ending):
     """Return the exception and the state of a plain task, a worker, and one with middleware."""
-    async with body() as (work, is_free):
-        await as_plain_task(call := Call(work, ending))
-        results = [(call.error, await _comes_true(is_free))]
-    for has_middleware in False, True:
+
+    async def plain():
+        async with body() as (work, is_free):
+            await as_plain_task(call := Call(work, ending))
+            return call.error, await _comes_true(is_free)
+
+    async def handled(*, has_middleware):
         async with connect(server, timeout=60) as db, body() as (work, is_free):
             call = Call(work, ending)
             state = await in_worker(call, db=db, has_middleware=has_middleware, is_free=is_free)
-            results.append((call.error, state))
-    return results
+            return call.error, state
+
+    twins = plain(), handled(has_middleware=False), handled(has_middleware=True)
+    return await asyncio.gather(*twins)
 
 
 @pytest.fixture
@@ -164,6 +170,7 @@ def test_a_handler_leaves_what_a_plain_task_leaves(server, request, caplog, body
         body = partial(body, request.getfixturevalue(needs))
 
     async def table():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(6 * len(ENDINGS)))
         async with asyncio.timeout(200):
             rows = await asyncio.gather(*(compare(server, body, ending) for ending in ENDINGS))
         return dict(zip(ENDINGS, rows, strict=True))

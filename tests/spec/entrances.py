@@ -208,6 +208,10 @@ class Http:
     async def cancel(self, message_id, key, reach):
         return await self._change("DELETE", message_id, {"key": key} | _flags(reach))
 
+    async def cancel_at(self, event, reach):
+        place = {"partition": event.partition, "offset": event.offset}
+        return await self._change("DELETE", event.content.id, place | _flags(reach))
+
     async def reschedule(self, message_id, key, at):
         return await self._change("PATCH", message_id, {"key": key}, {"at": to_ms(at) or "now"})
 

@@ -323,6 +323,8 @@ class Generator:
         if self._theme is STOPPING and running and self._random.random() < 0.8:
             event = self._pick(*running)
             target = {"id": event.content.id, "key": event.key}
+        if self._theme is STOPPING and via == "http" and reach != "pending":
+            place = {"by_place": self._stops.random() < 0.5}
         return {"via": via, **target, "reach": reach, **place}
 
     def _reschedule(self):

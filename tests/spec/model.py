@@ -455,6 +455,10 @@ class Model:
             answers.append(own)
         return self._combined(answers, message_id, key)
 
+    def cancel_at(self, event, reach):
+        """Withdraw one fired event by its partition and offset, and no other of its id."""
+        return self._take(event, reach)
+
     def earlier(self, newest, key):
         """Return the unfinished events that had the id of `newest`, under `key` if that is given."""
         events = self.unfinished_of(newest.partition, newest.content.id)

@@ -215,7 +215,8 @@ class Rules:
         if self.world.cluster:
             await eventually(audit.stored, self.world, self.model)
 
-    async def cancel(self, via, id, key, reach="pending", partition=0):  # noqa: A002
+    async def cancel(self, via, id, key, reach="pending", partition=0, by_place=False):  # noqa: A002, PLR0917
+        """With `by_place`, name the id's oldest unfinished event by its offset, if it has one."""
         model = self.model
         if reach != "pending" and model.now < model.leases_unknown_until:
             return
@@ -229,11 +230,18 @@ class Rules:
         elif via == "kafka":
             await Kafka(self.world).cancel(Content(id, key, 0), partition)
             model.cancel_from_kafka(id, key, partition)
+        elif by_place and (event := self._oldest_unfinished(id, key)):
+            answer = await self._via("http").cancel_at(event, reach)
+            expect(f"cancel {reach} by place", answer, model.cancel_at(event, reach))
         else:
             answer = await self._via(via).cancel(id, key, reach)
             expect(f"cancel {reach}", answer, model.cancel(id, key, reach))
         if reach == "running":
             await self._check_told()
+
+    def _oldest_unfinished(self, id, key):  # noqa: A002
+        events = self.model.unfinished_of(self.model.home(id, key), id)
+        return next((one for one in events if not (one.erased or one.removable)), None)
 
     async def _check_told(self):
         """Check that exactly the consumers of the stopped attempts know of that, within a second."""

@@ -155,6 +155,12 @@ def test_stopping_retries_follows_a_retried_dead_letter():
 STOP = step("cancel", via="native", id="e1", key="ann", reach="running")
 
 
+def test_a_stop_by_place_spares_the_ids_later_events():
+    versions = publish(2, id="e1", replace=True), publish(3, id="e1", replace=True, at=1.5)
+    stop = step("cancel", via="http", id="e1", key="ann", reach="running", by_place=True)
+    check(group(), publish(1), RECEIVE, *versions, stop, AUDIT)
+
+
 def test_a_stopped_job_does_not_commit():
     effect = step("transact", group="g", index=0, verb="publish", id="e2", key="ann", number=2)
     check(group(), publish(1), RECEIVE, STOP, effect)

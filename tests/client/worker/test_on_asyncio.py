@@ -214,7 +214,8 @@ async def test_a_shield_protects_and_the_call_cleans_up_after_it(scene, how, has
         scene.skip(4)  # The time to clean up has not begun yet.
         await rounds()
         is_done.set()
-        assert [await steps.get(), await steps.get()] == ["protected", "cleaned up"]
+        assert await steps.get() == "protected"
+        assert await steps.get() == "cleaned up"
 
 
 async def _until_cancel_is_called(worker):
@@ -418,8 +419,9 @@ async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, wa
                     tasks.create_task(fail())
 
     async with scene.handling(handle, events=3):
+        assert await scene.outcomes(3) == ["ok"] * 3
+        assert found == [(False, 0, None)] * 3
         assert len({await finished.get() for _ in range(3)}) == 3
-    assert found == [(False, 0, None)] * 3
 
 
 @on_asyncio
