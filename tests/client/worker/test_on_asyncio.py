@@ -444,3 +444,30 @@ async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stoppe
         slot._task.cancel()
         with pytest.raises(RuntimeError, match="other code cancelled one of its tasks"):
             await scene.run
+
+
+def test_a_call_cleans_up_when_asyncio_cancels_all_tasks(scene):
+    requests = []
+
+    async def work(ready):
+        async def handle():
+            try:
+                ready.set()
+                await asyncio.sleep(3600)
+            finally:
+                await rounds()
+                requests.append(asyncio.current_task().cancelling())
+
+        async with connect(scene, timeout=60) as db:
+            await db.create_topic(topic := f"t{next(_numbers)}")
+            await db.publish(topic, b"")
+            (worker := Worker()).handler(topic, group="g")(handle)
+            await worker.run(db, signals=False)
+
+    async def main():
+        task = asyncio.create_task(work(ready := asyncio.Event()))
+        await ready.wait()
+        return task
+
+    assert asyncio.run(main()).cancelled()
+    assert requests == [1]

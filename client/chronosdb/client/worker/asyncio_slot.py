@@ -91,8 +91,9 @@ class AsyncioSlot(Slot):
         try:
             if not task.done():
                 await self._ended.wait()
-        except asyncio.CancelledError:
-            await self._unwind(task)
+        except asyncio.CancelledError as cancellation:
+            # `asyncio.run` ends by cancelling all tasks. Unlike anyio, it gives no message.
+            await self._unwind(task, is_cancelled=not cancellation.args and task.cancelling() > 0)
             # If the call has ended in another way, a cancel scope raises again later.
             if task.cancelled() or anyio.current_effective_deadline() > -math.inf:
                 raise
@@ -102,8 +103,8 @@ class AsyncioSlot(Slot):
                 with suppress(asyncio.CancelledError):
                     task.result()
 
-    async def _unwind(self, task: asyncio.Task[None]) -> None:
-        """Pass the cancellation of this task on to the call, and wait until the call has ended."""
+    async def _unwind(self, task: asyncio.Task[None], *, is_cancelled: bool) -> None:
+        """Cancel the call unless it `is_cancelled` already, and wait until it has ended."""
         call = self._call
         adopting = (call.outer, call.inner) if self._adopter else ()
         with ExitStack() as scopes:
@@ -114,9 +115,11 @@ class AsyncioSlot(Slot):
             if self.scope.deadline < math.inf or any(s.cancel_called for s in self._handler_scopes):
                 # A timeout has cancelled the handler already.
                 call.insist_at(min(self.scope.deadline, anyio.current_time() + UNWIND_S))
+            elif is_cancelled:
+                call.let_unwind()
             else:
-                self.expired = True
                 call.cancel()
+            self.expired = True
             await asyncio.wait([task])
         self.is_cut_short |= call.is_cut_short
 

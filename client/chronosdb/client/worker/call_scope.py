@@ -78,14 +78,15 @@ class CallScope:
         self.other_requests = self._task.cancelling()
         self.outer.cancel()
         if self._task.cancelling() > self.other_requests:
-            self._let_unwind()
+            self.let_unwind()
 
     def insist_at(self, at_s: float) -> None:
         """Cancel every `await` of the call from a time on."""
         self.cancel_called = True
         self.inner.deadline = min(self.inner.deadline, at_s)
 
-    def _let_unwind(self) -> None:
+    def let_unwind(self) -> None:
+        """Give a call that has just been cancelled its time to clean up."""
         self.inner.shield = self._is_lingering = True
         self.insist_at(anyio.current_time() + UNWIND_S)
 
@@ -105,7 +106,7 @@ class CallScope:
             assert self._task is not None
             self.other_requests = self._task.cancelling()
             self._owes_uncancel = self._task.cancel()
-            self._let_unwind()
+            self.let_unwind()
         return request
 
     def _is_exposed(self) -> bool:
