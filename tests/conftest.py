@@ -64,3 +64,13 @@ def clock() -> MockClock:
 @pytest.fixture
 def disk():
     return MemoryDisk()
+
+
+@pytest.fixture(params=["plain", pytest.param("packed", marks=pytest.mark.long)])
+def segment_kind(request, monkeypatch):
+    """Run a test as it is written, and again with packed segments."""
+    if request.param == "packed":
+        from tests.support.packing import pack_segments  # noqa: PLC0415 - it imports the node
+
+        pack_segments(monkeypatch)
+    return request.param

@@ -16,6 +16,7 @@ from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import CorruptRecord, Draft, Log, LogCorrupt, LogOptions, Point, Record, verify
 from chronosdb.wal.codec import encode_group
 from tests.crash.watch import Tally, Watch
+from tests.support.packing import pack
 
 DIRECTORY: Final = "/log"
 LOG_ID: Final = b"0123456789abcdef"
@@ -177,6 +178,12 @@ class LogScript:
             if self._disk.exists(path):
                 self._disk.unlink(path)
 
+    def pack(self) -> None:
+        """Pack a segment, which a later truncation may have to unpack."""
+        log = self._opened()
+        if bases := [segment.start.lsn for segment in log.segments() if segment.nbytes]:
+            pack(log, self._rng.choice(bases))
+
     def drop(self) -> None:
         """Drop the oldest segments."""
         log = self._opened()
@@ -329,5 +336,6 @@ _ACTIONS: Final = (
     LogScript.copy,
     LogScript.truncate,
     LogScript.reset,
+    LogScript.pack,
 )
-_WEIGHTS: Final = (16, 9, 2, 2, 1, 2, 2, 2, 1, 5, 3, 1)
+_WEIGHTS: Final = (16, 9, 2, 2, 1, 2, 2, 2, 1, 5, 3, 1, 2)

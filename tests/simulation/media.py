@@ -12,6 +12,8 @@ from chronosdb.wal.segment import file_position
 from tests.simulation.computer import Computer
 from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
+from tests.support.packing import content, is_packed
+from tests.support.searching import searchable
 
 
 def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
@@ -24,15 +26,28 @@ def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     ]
     if not places:
         return
-    path, size = random.choice(places)
     disk = supervisor.computer.disk
+    packed = [(path, len(data)) for path, _ in places if is_packed(data := content(disk, path))]
+    path, size = random.choice(packed if packed and random.random() < 0.7 else places)
+    size = dict(packed).get(path, size)
     position = random.randrange(size)
     damage = random.choice((disk.break_sector, disk.flip_bit))
+    if (path, size) in packed:
+        if damage == disk.flip_bit and _is_spare(content(disk, path), position):
+            return
+        world.trace.fault("packed segment damaged")
     if damage == disk.break_sector:
         supervisor.excused = True  # an append to that block fails, which stops the node
     world.trace.say(supervisor.computer.name, damage.__name__, path, position, "of", size)
     world.bad_disk = supervisor.computer.name
     damage(path, position)
+
+
+def _is_spare(packed: bytes, position: int) -> bool:
+    """Tell whether a flip changes nothing that a packed file holds, so that no repair is due."""
+    flipped = bytearray(packed)
+    flipped[position] ^= 1
+    return searchable(flipped) == searchable(packed)
 
 
 def unrepaired(world: World) -> Iterator[str]:

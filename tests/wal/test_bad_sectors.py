@@ -9,7 +9,10 @@ from msgspec import structs
 
 from chronosdb.wal import CorruptRecord, LogCorrupt, OsDisk, PartialRepair, UnreadableTail, layout
 from tests.support.memory_disk import MemoryDisk
+from tests.support.searching import searchable
 from tests.wal.logs import DIRECTORY, SMALL, grow, one_event, open_log, records_of
+
+pytestmark = pytest.mark.usefixtures("segment_kind")
 
 OPTIONS = replace(SMALL, segment_bytes=15_000, scan_bytes=8192)
 OLDEST = layout.segment_path(DIRECTORY, 0)
@@ -38,7 +41,13 @@ class Replica:
         return None
 
     def repair(self, lsn):
-        stop = lsn + 1
+        """Repair as a node does: the record at `lsn`, and then the gaps near it."""
+        was_corrupt = self._replace(lsn, lsn + 1)
+        for gap in self.log.gaps_near(lsn):
+            self._replace(gap.lsn, gap.next_lsn)
+        return was_corrupt
+
+    def _replace(self, lsn, stop):
         while True:
             raws = [self.intact.raw(r.lsn, 1) for r in self.records if lsn <= r.lsn < stop]
             try:
@@ -51,7 +60,7 @@ class Replica:
 @pytest.mark.parametrize("blocks", [[0], [1], [1, 2], [3], [0, 1, 2, 3]])
 def test_bad_blocks_of_a_sealed_segment_are_found_and_repaired(blocks):
     replica = Replica()
-    before = replica.disk.read_file(OLDEST)
+    before = searchable(replica.disk.read_file(OLDEST))
     for block in blocks:
         replica.disk.break_sector(OLDEST, block * 4096)
     assert replica.repair(replica.scrub())
@@ -119,7 +128,7 @@ def test_too_many_open_files_are_not_corruption():
 
 def test_corruption_behind_the_page_cache_is_found_and_rewritten_from_it():
     replica = Replica()
-    replica.disk._inode(OLDEST).durable[5000] ^= 1
+    replica.disk._inode(OLDEST).durable[500] ^= 1
     replica.log.rewrite(replica.scrub())
     assert replica.scrub() is None
 

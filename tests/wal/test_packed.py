@@ -1,14 +1,18 @@
 """A packed segment takes less space, and acts like the plain one."""
 
+from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import CorruptRecord, Draft, Log, LogCorrupt, LogOptions, layout
+from chronosdb.wal import CorruptRecord, DataDir, Draft, Log, LogCorrupt, LogOptions, layout
+from chronosdb.wal.journal_replay import JournalContent, Write, replay
 from chronosdb.wal.packed import BLOCK_BYTES, PackedReader, PackedWriter
 from chronosdb.wal.verify import verify
 from tests.crash.watch import Tally, Watch
+from tests.support.packing import block_bounds, faults, pack
 
 OPTIONS = LogOptions(segment_bytes=200_000, max_record_bytes=20_000, disk_reserve_bytes=0)
 BODIES = [Random(n).randbytes(9000) for n in range(16)]
@@ -131,6 +135,91 @@ def test_a_bad_header_or_a_short_file_is_corruption(log, damage):
     getattr(log.disk, damage[0])(PATH, damage[1])
     with pytest.raises(LogCorrupt):
         opened(log.disk)
+
+
+@pytest.fixture(scope="module")
+def small_records():
+    """A disk whose log has a packed segment of five blocks, with hundreds of records in each."""
+    log = opened(MemoryDisk())
+    for n in range(900):
+        body = b"remind user %d " % n * 6 if n < 600 else Random(n).randbytes(90)
+        log.append([Draft(1, 5, [body], offsets=1)])
+    pack(log, 0)
+    log.close()
+    return log.disk
+
+
+def test_no_fault_of_a_packed_file_gives_wrong_bytes_and_one_repair_mends_each(small_records):
+    intact = opened(small_records.copy())
+    records = list(intact.scan())
+    for name, strike in faults(small_records.read_file(PATH)):
+        log = opened(small_records.copy())
+        strike(log.disk, PATH)
+        with suppress(LogCorrupt, CorruptRecord):
+            assert list(opened(log.disk, writable=False).scan()) == records, name
+        try:
+            assert list(log.scan()) == records, name
+        except CorruptRecord as error:
+            for gap in log.gaps_near(error.lsn):
+                log.repair(gap.lsn, intact.raw(gap.lsn, log.end_lsn, gap.next_lsn))
+            assert list(opened(log.disk.copy()).scan()) == records, name
+
+
+def test_a_gap_is_found_whole_from_any_of_its_records(small_records):
+    log = opened(small_records.copy())
+    bounds = block_bounds(log.disk.read_file(PATH))
+    log.disk.damage(PATH, bounds[1], b"\xff" * (bounds[4] - bounds[1]))
+    [gap] = log.gaps_near(BLOCK_BYTES)
+    assert gap.next_lsn - gap.lsn > 3 * BLOCK_BYTES
+    assert log.gaps_near(gap.next_lsn - 1) == [gap]
+
+
+def test_a_damaged_header_costs_an_open_log_nothing(log):
+    log.disk.damage(PATH, 0, bytes(32))
+    assert bodies(log) == THINNED
+    with pytest.raises(CorruptRecord, match="header"):
+        scrub(log)
+    log.rewrite(0)
+    assert bodies(opened(log.disk.copy())) == THINNED
+
+
+def test_a_file_with_a_damaged_header_is_not_copied_as_a_plain_one(plain):
+    pack(plain, 0)
+    plain.disk.damage(PATH, 0, bytes(32))
+    rewrite(plain, THINNED)
+    assert bodies(opened(plain.disk.copy())) == THINNED
+
+
+def test_a_file_with_a_damaged_header_is_unpacked_before_a_truncation(log):
+    log.disk.damage(PATH, 0, bytes(32))
+    log.truncate(log.at_offset(9).lsn)
+    assert bodies(opened(log.disk.copy())) == THINNED[:9]
+
+
+def test_the_journal_is_not_replayed_into_a_file_with_a_damaged_header():
+    disk = MemoryDisk()
+    data_dir = DataDir("/data")
+    log = Log.open(disk, data_dir.partition("1-0"), OPTIONS, log_id=b"i" * 16)
+    log.append([Draft(1, 5, [BODIES[0]], offsets=1)])
+    content = JournalContent(writes={"1-0": [Write(0, 0, bytearray(log.raw(0, 1)))]})
+    pack(log, 0)
+    path = layout.segment_path(log.directory, 0)
+    disk.damage(path, 0, bytes(32))
+    before = disk.read_file(path)
+    assert replay(disk, data_dir, content) == []
+    assert disk.read_file(path) == before
+
+
+def test_the_scrub_finds_a_damaged_block_that_held_only_zeros():
+    options = replace(OPTIONS, max_record_bytes=150_000)
+    log = Log.open(MemoryDisk(), "/log", options, log_id=b"i" * 16)
+    log.append([Draft(1, 5, [bytes(100_000)], offsets=1)])
+    pack(log, 0)
+    log.disk.flip_bit(PATH, block_bounds(log.disk.read_file(PATH))[1] + 1)
+    with pytest.raises(CorruptRecord, match="block 1"):
+        scrub(log)
+    log.rewrite(0)
+    scrub(log)
 
 
 def test_every_crash_state_of_packing_and_truncating_is_whole(plain):

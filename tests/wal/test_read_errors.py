@@ -13,10 +13,14 @@ from chronosdb.wal.segment_reader import SegmentReader
 from tests.support.memory_disk import MemoryDisk, MemoryFile
 from tests.wal.logs import DIRECTORY, grow, open_log, records_of
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 RECORD_BYTES = 84
+#: In a packed segment, a read error costs a whole block, and test_packed.py tests that.
+plain_only = pytest.mark.parametrize("segment_kind", ["plain"], indirect=True)
 
 
 @pytest.fixture
@@ -58,6 +62,7 @@ def reads_of(log: Log, record: Record) -> list[Callable[[], object]]:
     ]
 
 
+@plain_only
 def test_a_failed_read_names_the_record_and_its_cause(monkeypatch, log):
     record = next(r for r in records_of(log)[10:] if r.offsets)
     break_record(monkeypatch, log, record)
@@ -73,6 +78,7 @@ def test_unreadable_record_is_a_corrupt_record():
     assert issubclass(UnreadableRecord, CorruptRecord)
 
 
+@plain_only
 def test_all_other_records_can_still_be_read(monkeypatch, log):
     records = records_of(log)
     broken = records[10]
@@ -89,6 +95,7 @@ def test_all_other_records_can_still_be_read(monkeypatch, log):
     assert log.raw(0, 1 << 20) == log.raw(0, RECORD_BYTES)
 
 
+@plain_only
 def test_a_read_error_does_not_fail_the_log(monkeypatch, log):
     records = records_of(log)
     break_record(monkeypatch, log, records[0])

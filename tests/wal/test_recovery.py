@@ -11,6 +11,8 @@ from chronosdb.wal.recovery import VERDICTS, Ending, TailContent, Verdict
 from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, grow, one_event, open_log, records_of
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 PATH = f"{DIRECTORY}/{0:020d}.log"
 
 

@@ -22,7 +22,10 @@ from chronosdb.wal import (
 )
 from chronosdb.wal.codec import encode_group
 from tests.support.memory_disk import MemoryDisk
+from tests.support.searching import searchable
 from tests.wal.logs import DIRECTORY, draft, grow, open_log, records_of
+
+pytestmark = pytest.mark.usefixtures("segment_kind")
 
 RECORD_BYTES = 84
 
@@ -46,7 +49,7 @@ class Replicas:
         base = self.segment_of(record)
         path = f"{DIRECTORY}/{base:020d}.log"
         pos = 64 + record.lsn - base + at
-        data = self.disk.read_file(path)[pos : pos + nbytes]
+        data = searchable(self.disk.read_file(path))[pos : pos + nbytes]
         self.disk.damage(path, pos, bytes(byte ^ 0xFF for byte in data))
 
     def segment_of(self, record: Record) -> int:

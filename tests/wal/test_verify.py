@@ -9,7 +9,10 @@ from chronosdb.wal.layout import segment_path
 from chronosdb.wal.segment import SegmentHeader
 from chronosdb.wal.verify import PROBLEMS_MAX, VerifyReport
 from tests.support.memory_disk import MemoryDisk
+from tests.support.searching import searchable
 from tests.wal.logs import DIRECTORY, LOG_ID, draft, grow, open_log
+
+pytestmark = pytest.mark.usefixtures("segment_kind")
 
 
 @pytest.fixture
@@ -108,7 +111,7 @@ def test_a_missing_segment_is_reported(disk):
 
 def test_a_segment_of_another_log_is_reported(disk):
     path = segments(disk)[1]
-    header = SegmentHeader.decode(disk.read_file(path))
+    header = SegmentHeader.decode(searchable(disk.read_file(path)))
     disk.damage(path, 0, SegmentHeader(b"\xee" * 16, header.start).encode())
     report = verify(disk, DIRECTORY)
     assert f"belongs to another log, {'ee' * 16}" in str(report)
@@ -116,7 +119,7 @@ def test_a_segment_of_another_log_is_reported(disk):
 
 def test_a_discontinuous_segment_is_reported(disk):
     path = segments(disk)[1]
-    header = SegmentHeader.decode(disk.read_file(path))
+    header = SegmentHeader.decode(searchable(disk.read_file(path)))
     disk.damage(path, 0, SegmentHeader(LOG_ID, structs.replace(header.start, offset=5)).encode())
     assert "does not continue the segment before it" in str(verify(disk, DIRECTORY))
 

@@ -19,6 +19,8 @@ from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pendi
 from tests.support.in_cluster import Node, cluster
 from tests.support.partition_log import empty_journal
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 
 async def join(nodes, db, name):
     first = nodes.any

@@ -13,6 +13,8 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.wire.messages import LogName, LogPoint
 from tests.node.backup.support import FAR_MS, START_MS, drain, pending, publish, source
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 TRIMMED = {"segment_bytes": 1_000_000, "retention_ms": 10_000, "dedup_window_ms": 10_000}
 
 

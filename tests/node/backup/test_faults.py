@@ -20,6 +20,8 @@ from chronosdb.wal import DiskFull
 from tests.node.backup.support import Vault, files, pending, publish, source
 from tests.support.in_process import broker
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 FAULTS = {
     "power cut": lambda disk, n: disk.cut_power_at(n),
     "full disk": lambda disk, n: disk.fail_at(n, errno.ENOSPC),

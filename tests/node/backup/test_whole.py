@@ -10,6 +10,8 @@ from chronosdb.node.broker.broker import Broker
 from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pending, publish, source
 from tests.support.in_cluster import cluster
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 EVENTS = 40
 
 

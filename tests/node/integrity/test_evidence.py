@@ -12,6 +12,8 @@ from chronosdb.node.replication.messages import Trust
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.wal import Log, LogOptions, OsDisk
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 LOG_ID = bytes(16)
 
 

@@ -31,6 +31,8 @@ from tests.support.partition_log import FIRST, read_log
 from tests.support.raw_client import event
 from tests.support.soak import soak, soak_after
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 DATA = DataDir(DATA_DIR)
 IDS = [f"e{n}" for n in range(8)]
 

@@ -12,6 +12,8 @@ from tests.support.fixtures import fixture_of
 from tests.support.in_cluster import cluster
 from tests.support.partition_log import open_log
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 PARTITIONS = "/data/partitions"
 #: The absent node stays in the in-sync set.
 PATIENT = {"replica_lag_max_ms": 600_000, "heartbeat_interval_ms": 250}

@@ -24,6 +24,8 @@ from tests.support.in_process import DATA_DIR, broker
 from tests.support.partition_log import FIRST, empty_journal
 from tests.tidy.repository import ROOT
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 TABLE = (ROOT / "node/RECOVERY.md").read_text()
 OUTCOMES = dict(re.findall(r"^\| ([A-Z]\d+) \|.*\| (\w+) \|$", TABLE, re.MULTILINE))
 ACCEPTABLE = re.findall(r"[A-Z]\d+", TABLE.rpartition("--accept-loss")[2])

@@ -17,6 +17,8 @@ from tests.node.partition.support import HOUR_MS, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 
 @contextmanager
 def no_reads(*, nbytes: int = 0) -> Iterator[None]:

@@ -14,6 +14,8 @@ from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import event
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 LOG_ID = FIRST.log_id
 
 

@@ -50,6 +50,7 @@ from chronosdb.wire.errors import ChronosError
 from tests.support.machines import START_MS, Life, Machines, PartialNode
 from tests.support.partition_context import bare_context
 from tests.support.partition_log import empty_journal
+from tests.support.searching import searchable
 from tests.support.seeded_trio import schedule_by
 from tests.support.waiting import until
 
@@ -208,7 +209,7 @@ class Host(PartialNode):
         base = max(s.start.lsn for s in self.log().segments() if s.start.lsn <= record.lsn)
         path = f"/d/partitions/{FIRST.directory}/{base:020d}.log"
         pos = 64 + record.lsn - base + at
-        byte = self.disk.read_file(path)[pos]
+        byte = searchable(self.disk.read_file(path))[pos]
         if not self.disk.is_durable(path):
             return False
         self.disk.damage(path, pos, bytes([byte ^ 0x10]))

@@ -18,6 +18,8 @@ from chronosdb.wal import CorruptRecord, LogOptions, Record
 from chronosdb.wire.errors import NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 #: Several segments after some publishes.
 SMALL: Final = LogOptions(segment_bytes=16 * 1024, max_record_bytes=4096, index_interval_bytes=1024)
 #: The same with small allocations, for tests with a nearly full disk.

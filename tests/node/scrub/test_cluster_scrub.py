@@ -9,6 +9,8 @@ from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, segments
 from tests.support.in_cluster import cluster
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 
 @asynccontextmanager
 async def filled(clock):

@@ -16,6 +16,8 @@ from tests.support.fixtures import fixture_of
 from tests.support.in_process import DATA_DIR, broker
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.usefixtures("segment_kind")
+
 DAILY = SCRUB | {"scrub_interval_ms": 86_400_000}
 
 

@@ -7,6 +7,7 @@ starts no thread and treats record bodies as opaque. See README.md and FORMAT.md
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from chronosdb.wal.copying import scan_bytes
 from chronosdb.wal.crc import crc32c
 from chronosdb.wal.disk import Disk, File, Lock
 from chronosdb.wal.errors import (
@@ -98,6 +99,7 @@ __all__ = [
     "WalError",
     "WrongLog",
     "crc32c",
+    "scan_bytes",
     "verify",
     "with_journal",
 ]

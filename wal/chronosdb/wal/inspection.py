@@ -17,7 +17,7 @@ from chronosdb.wal.disk import BLOCK_BYTES
 from chronosdb.wal.errors import LogCorrupt, LogMissing, UnreadableRecord, WrongLog
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import take_inventory
-from chronosdb.wal.packed import Packing, open_segment, packing_of
+from chronosdb.wal.packed import Packing, as_plain, open_segment, packing_of, read_packing
 from chronosdb.wal.recovery import Ending, Recovery, TailContent
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, SegmentHeader
@@ -69,7 +69,7 @@ def inspect_log(
         raise LogMissing(f"{directory} is being reset: open it for writing to finish the reset")
     if not bases:
         _no_segments(directory, durable_lsn, missing)
-    headers = _read_headers(disk, directory, bases)
+    headers, packed = _read_headers(disk, directory, bases)
     _check_log_id(directory, headers, log_id)
     corruption = missing + [
         problem
@@ -82,7 +82,7 @@ def inspect_log(
     start = headers[-1].start
     path = layout.segment_path(directory, bases[-1])
     index = SparseIndex(start.lsn, options.index_interval_bytes)
-    with closing(open_segment(disk, path)) as file:
+    with closing(open_segment(disk, path, packed.get(start.lsn))) as file:
         stop = files.end(start.lsn + file.size() - SEGMENT_HEADER_BYTES)
         sectors = SectorReader(file, start.lsn)
         reader = SegmentReader(sectors.pread, start.lsn)
@@ -98,14 +98,7 @@ def inspect_log(
         directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(corruption), unreadable
     )
     proven_lsn = max(proven_lsn, durable_lsn)
-    return Inspection(
-        files, headers, index, tail, proven_lsn, recovery, _packed(disk, directory, bases)
-    )
-
-
-def _packed(disk: Disk, directory: str, bases: Sequence[int]) -> dict[int, Packing]:
-    found = {base: packing_of(disk, layout.segment_path(directory, base)) for base in bases}
-    return {base: packing for base, packing in found.items() if packing is not None}
+    return Inspection(files, headers, index, tail, proven_lsn, recovery, packed)
 
 
 def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
@@ -116,32 +109,41 @@ def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:
     raise LogMissing(f"there is no log in {directory}")
 
 
-def _read_headers(disk: Disk, directory: str, bases: Sequence[int]) -> list[SegmentHeader]:
+def _read_headers(
+    disk: Disk, directory: str, bases: Sequence[int]
+) -> tuple[list[SegmentHeader], dict[int, Packing]]:
     headers: list[SegmentHeader] = []
+    packed: dict[int, Packing] = {}
     corruption: list[str] = []
     unreadable = False
     for base in bases:
         try:
-            headers.append(read_header(disk, directory, base))
+            header, packing = read_header(disk, directory, base)
         except ValueError as error:
             corruption.append(f"{layout.segment_path(directory, base)}: {error}")
             unreadable |= isinstance(error.__cause__, UnreadableRecord)
+        else:
+            headers.append(header)
+            if packing is not None:
+                packed[base] = packing
     if corruption:
         raise LogCorrupt(
             Recovery(directory, len(bases), bases[0], bases[-1], 0, tuple(corruption), unreadable)
         )
-    return headers
+    return headers, packed
 
 
-def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
-    """Read a segment's header.
+def read_header(disk: Disk, directory: str, base_lsn: int) -> tuple[SegmentHeader, Packing | None]:
+    """Read a segment's header, and its packing unless the file is plain.
 
     Raises:
         ValueError: the header is corrupt or has a different base LSN.
     """
-    file = open_segment(disk, layout.segment_path(directory, base_lsn))
+    file = disk.open(layout.segment_path(directory, base_lsn), create=False, writable=False)
     try:
-        header = SegmentHeader.decode(SectorReader(file, base_lsn).pread(SEGMENT_HEADER_BYTES, 0))
+        packing = read_packing(file.pread)
+        sectors = SectorReader(as_plain(file, packing), base_lsn)
+        header = SegmentHeader.decode(sectors.pread(SEGMENT_HEADER_BYTES, 0))
     except UnreadableRecord as error:
         raise ValueError(error.why) from error
     finally:
@@ -151,7 +153,7 @@ def read_header(disk: Disk, directory: str, base_lsn: int) -> SegmentHeader:
             f"the header has the wrong base lsn {header.start.lsn}; the segment's file name says "
             f"{base_lsn}"
         )
-    return header
+    return header, packing
 
 
 def _check_log_id(directory: str, headers: list[SegmentHeader], log_id: bytes | None) -> None:

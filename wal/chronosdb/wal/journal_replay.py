@@ -16,7 +16,7 @@ from chronosdb.wal.journal import ENTRIES_KIND, ENTRY, JOURNAL_ID
 from chronosdb.wal.layout import DataDir
 from chronosdb.wal.log import Log
 from chronosdb.wal.options import LogOptions
-from chronosdb.wal.packed import read_packing
+from chronosdb.wal.packed import is_plain, read_packing
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader
@@ -156,6 +156,8 @@ def _replay_log(disk: Disk, directory: str, writes: list[Write], *, careful: boo
         path = layout.segment_path(directory, base_lsn)
         if disk.exists(path):
             with closing(disk.open(path, create=False)) as file:
+                if _may_be_packed(disk, directory, base_lsn, file):
+                    continue
                 is_whole = _write_all(file, base_lsn, writes, careful=careful)
                 file.fdatasync()
             if not is_whole:
@@ -163,10 +165,20 @@ def _replay_log(disk: Disk, directory: str, writes: list[Write], *, careful: boo
     return True
 
 
+def _may_be_packed(disk: Disk, directory: str, base_lsn: int, file: File) -> bool:
+    """Tell whether a segment is packed, or is sealed and has a damaged header that could hide that.
+
+    Such a file must not be written to. It needs no entries: it was durable before it was sealed.
+    """
+    if read_packing(file.pread) is not None:
+        return True
+    return not is_plain(file.pread) and any(
+        base > base_lsn for base in take_inventory(disk, directory).bases
+    )
+
+
 def _write_all(file: File, base_lsn: int, writes: list[Write], *, careful: bool) -> bool:
     """Write one segment's share of `writes`. Stop and return False at one that cannot be written."""
-    if read_packing(file.pread) is not None:
-        return True  # The segment was complete and durable before it was packed.
     valid_lsn = base_lsn
     try:
         for write in writes:
@@ -264,7 +276,8 @@ class _JournalView:
             self._journals[data_dir.path] = self._read(self._disk, data_dir)
         content = self._journals[data_dir.path]
         file = self._disk.open(path, create=create, writable=False)
-        if writes := content.writes.get(layout.base_name(log)):
+        writes = content.writes.get(layout.base_name(log))
+        if writes and not _may_be_packed(self._disk, log, base_lsn, file):
             file = cast("File", _PatchedFile(file))
             _write_all(file, base_lsn, writes, careful=bool(content.damage))
         return file

@@ -88,8 +88,7 @@ class Log(ReadableLog):
         segments = (*(Segment(start, None) for start in sealed), Segment(last, found.index))
         view = View(segments, found.tail)
         super().__init__(LogReader(disk, directory, view, options))
-        # The packed segments by base LSN, and maybe some that were deleted. Replaced whole.
-        self._packed = found.packed
+        self._reader.packed = found.packed
         # The owner of a log that is only read here can pack a segment at any time.
         self._reader.may_be_packed = bool(found.packed) or not writable
         # Invariant: the log is durable below this LSN, which is <= end_lsn.
@@ -189,12 +188,12 @@ class Log(ReadableLog):
     def stored_bytes(self) -> int:
         """The size of the records, less the space that packing has freed."""
         start_lsn = self.start_lsn
-        packed = (packing for base, packing in self._packed.items() if base >= start_lsn)
+        packed = (packing for base, packing in self._reader.packed.items() if base >= start_lsn)
         return self.end_lsn - start_lsn - sum(one.plain_bytes - one.packed_bytes for one in packed)
 
     def packed_with(self, base_lsn: int) -> int | None:
         """Return the tag with which a segment was packed, or None if it is plain."""
-        packing = self._packed.get(base_lsn)
+        packing = self._reader.packed.get(base_lsn)
         return None if packing is None else packing.tag
 
     def last_epoch(self) -> int:
@@ -476,7 +475,7 @@ class Log(ReadableLog):
         view = self._reader.view_up_to(lsn)
         self._leave_journal()
         with self._fail_stop:
-            self._unpack(view.segments[-1].start.lsn)
+            self._unpack(view.segments[-1].start)
             mark_cut(self.disk, self.directory, lsn)
         self._resume_with(segment, view)
 
@@ -494,6 +493,7 @@ class Log(ReadableLog):
         self._leave_journal()
         with self._fail_stop:
             begin_reset(self.disk, self.directory, SegmentHeader(self.log_id, start))
+        self._reader.packed = {}
         index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         cuts = self._reader.view.cuts + 1
         self._resume_with(segment, View((Segment(start, index),), start, cuts))
@@ -530,9 +530,14 @@ class Log(ReadableLog):
         if self.spendable(emergency=False) < (segment.nbytes if tag is None else 0):
             raise DiskFull(f"no space to copy a segment of {segment.nbytes} bytes: free disk space")
         self.seal(base_lsn)
-        spendable = partial(self.spendable, emergency=False)
         return SegmentCopy(
-            self.disk, self.directory, segment, self._reader.view.cuts, tag, spendable=spendable
+            self.disk,
+            self.directory,
+            segment,
+            self._reader.view.cuts,
+            tag,
+            original=self._reader.packed.get(base_lsn),
+            spendable=partial(self.spendable, emergency=False),
         )
 
     def install(self, copy: SegmentCopy) -> None:
@@ -554,7 +559,7 @@ class Log(ReadableLog):
             self.disk.rename(copy.path, copy.target)
             self.disk.fsync_dir(self.directory)
         if copy.packing is not None:
-            self._packed = {**self._packed, copy.segment.start.lsn: copy.packing}
+            self._reader.packed = {**self._reader.packed, copy.segment.start.lsn: copy.packing}
         self._reader.close_files()
 
     def scrub(self, lsn: int, stop_lsn: int) -> int:
@@ -575,13 +580,18 @@ class Log(ReadableLog):
                 return stop_lsn
             end_lsn = min(end_lsn, staged_lsn)
         path = layout.segment_path(self.directory, header.start.lsn)
-        step = partial(scrub_step, self.disk, path, header, lsn, min(stop_lsn, end_lsn))
+        known = self._reader.packed.get(header.start.lsn)
+        stop_lsn = min(stop_lsn, end_lsn)
+        step = partial(scrub_step, self.disk, path, header, lsn, stop_lsn, known=known)
         try:
-            return step(may_be_packed=self._reader.may_be_packed)
+            verified_lsn = step(may_be_packed=self._reader.may_be_packed)
         except CorruptRecord:
             if not self._reader.may_be_packed:
                 raise
-        return step(may_be_packed=True)  # The file may have been replaced between two reads.
+            # The file may have been replaced between two reads.
+            verified_lsn = step(may_be_packed=True)
+        self._reader.note_intact(lsn, verified_lsn)
+        return verified_lsn
 
     def rewrite(self, lsn: int) -> None:
         """Repair a record on disk by writing back the intact copy in the OS page cache.
@@ -624,6 +634,7 @@ class Log(ReadableLog):
         context = self._reader.repair_region(lsn, end_is_lost=corrupt)
         hole = find_hole(replacement_records(raw, lsn), context)
         if hole is None:
+            self._reader.note_intact(lsn, lsn + 1)
             return False
         padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, context)
         header = SegmentHeader(self.log_id, context.start)
@@ -673,17 +684,20 @@ class Log(ReadableLog):
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
         with self._fail_stop:
-            self._unpack(header.start.lsn)
+            self._unpack(header.start)
             written = write_in_place(self.disk, self.directory, header, lsn, raw, padding=padding)
         if not written:
             raise OutOfRange(f"the segment with lsn {lsn} has just been dropped")
+        self._reader.note_intact(lsn, lsn + len(raw))
 
-    def _unpack(self, base_lsn: int) -> None:
+    def _unpack(self, start: Point) -> None:
         """Make a segment plain, so that it can be written to. Raises DiskFull or OSError."""
-        if base_lsn in self._packed:
+        packed = self._reader.packed
+        if start.lsn in packed:
+            header = SegmentHeader(self.log_id, start)
             with suppress(FileNotFoundError):
-                unpack(self.disk, layout.segment_path(self.directory, base_lsn))
-            self._packed = {base: one for base, one in self._packed.items() if base != base_lsn}
+                unpack(self.disk, self.directory, header, packed[start.lsn])
+            self._reader.packed = {base: one for base, one in packed.items() if base != start.lsn}
             self._reader.close_files()
 
     def _start_writing(self) -> None:
@@ -698,8 +712,10 @@ class Log(ReadableLog):
                 self.disk.unlink(layout.join(self.directory, name))
             remove_dropped(self.disk, self.directory, files)
             remove_above(self.disk, self.directory, files)
-            self._unpack(files.bases[-1])  # A reset or the loss of later files has left it last.
-            self._packed = {base: one for base, one in self._packed.items() if base in files.bases}
+            # The loss of later files can leave a packed segment last.
+            self._unpack(self._reader.view.segments[-1].start)
+            packed = self._reader.packed
+            self._reader.packed = {base: one for base, one in packed.items() if base in files.bases}
             segment = self._open_segment(files.bases[-1])
             segment.rewrite(self._synced_lsn)
             segment.trim()

@@ -19,7 +19,7 @@ from chronosdb.wal import layout
 from chronosdb.wal.copying import read_whole_records
 from chronosdb.wal.errors import CorruptRecord, LogClosed, OutOfFiles, OutOfRange, UnreadableRecord
 from chronosdb.wal.index import Column, SparseIndex
-from chronosdb.wal.packed import as_plain
+from chronosdb.wal.packed import BLOCK_BYTES, Packing, as_plain, read_packing
 from chronosdb.wal.repair import RepairRegion
 from chronosdb.wal.sectors import SectorReader
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
@@ -58,6 +58,8 @@ class LogReader:
         self._closed = False
         # Whether a segment may be packed. Otherwise, opening a file need not read its header.
         self.may_be_packed = False
+        # The packed segments by base LSN, and maybe some that were deleted. Replaced whole.
+        self.packed: dict[int, Packing] = {}
         self.close_files()
         # Invariant: replaced whole, and only by the writer.
         self.view = view
@@ -66,7 +68,7 @@ class LogReader:
         self.staged: tuple[int, int, bytearray] | None = None
         # The latest read failure. Set by any thread, cleared after repair.
         self.corruption: CorruptRecord | None = None
-        # The LSN of that failure, kept until the scrubber takes it.
+        # The LSN of that failure, kept until the record there is found intact or is replaced.
         self.suspect_lsn: int | None = None
         # Rebuilt indexes, keyed by (truncation count, segment start, segment end).
         self._rebuilt: dict[tuple[int, Point, Point], SparseIndex] = {}
@@ -200,6 +202,37 @@ class LogReader:
             items,
             end if stop == end.lsn else None,
         )
+
+    def gaps_near(self, lsn: int) -> list[Gap]:
+        view = self.view
+        base_lsn = view.segments[max(view.at(lsn), 0)].start.lsn
+        reach = BLOCK_BYTES
+        while True:
+            start = min(max(base_lsn, lsn - reach), lsn)
+            gaps: list[Gap] = []
+            stop = lsn + BLOCK_BYTES
+            for item in self.repair_region(start, end_is_lost=False).items:
+                if item.lsn > stop:
+                    break
+                if isinstance(item, Gap):
+                    gaps.append(item)
+                    stop = max(stop, item.next_lsn + BLOCK_BYTES)
+            if not gaps or start == base_lsn or gaps[0].lsn >= start + BLOCK_BYTES:
+                return [gap for gap in gaps if not self._is_readable(view, gap.lsn)]
+            reach *= 2
+
+    def _is_readable(self, view: View, lsn: int) -> bool:
+        """Tell whether a record can be read, as a staged one can although its file lacks it."""
+        try:
+            self._read(view, lsn)
+        except CorruptRecord:
+            return False
+        return True
+
+    def note_intact(self, lsn: int, stop_lsn: int) -> None:
+        """Forget a failed read in a range that has just been verified or replaced."""
+        if (suspect_lsn := self.suspect_lsn) is not None and lsn <= suspect_lsn < stop_lsn:
+            self.suspect_lsn = None
 
     def boundary_near(self, lsn: int) -> int:
         view = self.view
@@ -413,7 +446,9 @@ class LogReader:
         try:
             file = self.disk.open(path, create=False, writable=False)
             # Asked after the open, because the writer sets this before it packs a segment.
-            return as_plain(file) if self.may_be_packed else file
+            if not self.may_be_packed:
+                return file
+            return as_plain(file, read_packing(file.pread, self.packed.get(base_lsn)))
         except FileNotFoundError:
             # The writer removes a segment from the view before deleting its file.
             if all(base_lsn != segment.start.lsn for segment in self.view.segments):

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast, final
 from chronosdb.wal import layout
 from chronosdb.wal.crc import crc32c
 from chronosdb.wal.disk import full_disk_is_clean
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -63,16 +64,27 @@ class Packing(NamedTuple):
         return fields + _CRC.pack(crc32c(fields))
 
 
-def read_packing(pread: Pread) -> Packing | None:
+def read_packing(pread: Pread, known: Packing | None = None) -> Packing | None:
     """Return a segment file's packing, or None if it is plain.
 
-    A file with a damaged header passes for a plain one, whose header is then found to be corrupt.
+    If its header is damaged, the file itself cannot tell. The result is then the `known` packing,
+    which the caller has read earlier.
     """
     raw = _read_twice(pread, _TABLE_AT, 0)
-    if len(raw) < _TABLE_AT:
-        return None
-    packing = Packing(*_FIELDS.unpack_from(raw)[2:])
-    return packing if packing.encode() == raw else None
+    if len(raw) == _TABLE_AT:
+        packing = Packing(*_FIELDS.unpack_from(raw)[2:])
+        if packing.encode() == raw:
+            return packing
+    return None if known is None or is_plain(pread) else known
+
+
+def is_plain(pread: Pread) -> bool:
+    """Tell whether a file begins with the intact header of a plain segment."""
+    try:
+        SegmentHeader.decode(_read_twice(pread, SEGMENT_HEADER_BYTES, 0))
+    except ValueError:
+        return False
+    return True
 
 
 @final
@@ -216,49 +228,53 @@ class _PackedFile:
         self.close = file.close
 
 
-def open_segment(disk: Disk, path: str, *, strict: bool = False) -> File:
-    """Open a segment file for reading its plain bytes, whether or not it is packed."""
-    return as_plain(disk.open(path, create=False, writable=False), strict=strict)
+def open_segment(
+    disk: Disk, path: str, known: Packing | None = None, *, strict: bool = False
+) -> File:
+    """Open a segment file for reading its plain bytes. `known` is as in `read_packing`."""
+    file = disk.open(path, create=False, writable=False)
+    return as_plain(file, read_packing(file.pread, known), strict=strict)
 
 
-def as_plain(file: File, *, strict: bool = False) -> File:
+def as_plain(file: File, packing: Packing | None, *, strict: bool = False) -> File:
     """Return an open segment file as one that has its plain bytes, and is only to be read."""
-    packing = read_packing(file.pread)
     return file if packing is None else cast("File", _PackedFile(file, packing, strict=strict))
 
 
 def packing_of(disk: Disk, path: str) -> Packing | None:
-    """Return the packing of the segment file at `path`, or None if it is plain."""
+    """Return the packing of the segment file at `path`, or None if it has no packed header."""
     with closing(disk.open(path, create=False, writable=False)) as file:
         return read_packing(file.pread)
 
 
-def unpack(disk: Disk, path: str) -> None:
-    """Replace a packed segment with its plain form, atomically and durably. Leave a plain one.
+def unpack(disk: Disk, directory: str, header: SegmentHeader, packing: Packing) -> None:
+    """Replace a packed segment with its plain form, atomically and durably.
+
+    Damaged blocks become zeros, but the plain file always has its `header`.
 
     Raises:
         DiskFull: nothing changed.
         OSError: the file is in either form.
     """
-    if packing_of(disk, path) is None:
-        return
+    path = layout.segment_path(directory, header.start.lsn)
     temporary = f"{path}.plain{layout.TEMPORARY_SUFFIX}"
-    with full_disk_is_clean(f"unpack {path}"):
+    with full_disk_is_clean(f"unpack {path}"), closing(open_segment(disk, path, packing)) as source:
         try:
-            _write_plain(disk, path, temporary)
+            _write_plain(disk, source, header, temporary)
             disk.rename(temporary, path)
         except OSError:
             with suppress(OSError):
                 disk.unlink(temporary)
             raise
-    disk.fsync_dir(layout.parent(path))
+    disk.fsync_dir(directory)
 
 
-def _write_plain(disk: Disk, path: str, target: str) -> None:
-    with closing(open_segment(disk, path)) as source, closing(disk.open(target, True)) as file:
+def _write_plain(disk: Disk, source: File, header: SegmentHeader, target: str) -> None:
+    with closing(disk.open(target, True)) as file:
         file.truncate(0)
         for at in range(0, source.size(), _UNPACK_BYTES):
             file.pwrite([source.pread(_UNPACK_BYTES, at)], at)
+        file.pwrite([header.encode()], 0)
         file.fdatasync()
 
 

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from chronosdb.wal.errors import CorruptRecord
     from chronosdb.wal.log_reader import LogReader
     from chronosdb.wal.record import Point, Record
+    from chronosdb.wal.segment_reader import Gap
     from chronosdb.wal.view import View
 
 
@@ -54,10 +55,11 @@ class ReadableLog:
         """Forget the corruption that a read last found."""
         self._reader.corruption = None
 
-    def take_suspect_lsn(self) -> int | None:
-        """Return and forget the LSN at which a read last found corruption; None if there is none."""
-        lsn, self._reader.suspect_lsn = self._reader.suspect_lsn, None
-        return lsn
+    @property
+    def suspect_lsn(self) -> int | None:
+        """The LSN at which a read last failed, until a scrub or a repair leaves it intact."""
+        lsn = self._reader.suspect_lsn
+        return lsn if lsn is not None and self.start_lsn <= lsn < self.end_lsn else None
 
     @property
     def start_lsn(self) -> int:
@@ -148,6 +150,18 @@ class ReadableLog:
             return next(item.next_lsn for item in items if item.next_lsn > lsn)
         except (UnreadableRecord, OSError):  # the rest of the file is unreadable
             return view.end(view.at(lsn)).lsn
+
+    def gaps_near(self, lsn: int) -> list[Gap]:
+        """Return the corrupt ranges around `lsn` in its segment, in their order.
+
+        One fault in a packed block can spoil records anywhere in it. On each side, the search
+        therefore goes on until it has passed a block's worth of valid records.
+
+        Raises:
+            OutOfRange: `lsn` is outside the log.
+            OSError, UnreadableRecord: the segment cannot be read now.
+        """
+        return self._reader.gaps_near(lsn)
 
     def valid_records_after(self, lsn: int) -> Iterator[Record]:
         """Yield the valid records between the corruption at `lsn` and the end of its segment.

@@ -59,9 +59,14 @@ class SegmentCopy:
         cuts: int,
         tag: int | None,
         *,
+        original: Packing | None,
         spendable: Callable[[], int],
     ) -> None:
-        """With a `tag`, the copy is packed. `spendable` returns the free disk space beyond the reserve."""
+        """With a `tag`, the copy is packed. `original` is the packing of the segment itself.
+
+        `spendable` returns the free disk space beyond the reserve.
+        """
+        self._original = original
         self._spendable = spendable
         self.segment = segment
         #: How often the log had been truncated or reset when the copy began.
@@ -112,7 +117,7 @@ class SegmentCopy:
 
     def _pieces(self, changes: Iterable[Change], size: int) -> Iterator[bytes]:
         """Yield the copy's bytes. An empty piece stands for a pause, and one comes last."""
-        with closing(open_segment(self._disk, self.target, strict=True)) as source:
+        with closing(open_segment(self._disk, self.target, self._original, strict=True)) as source:
             at = 0
             for change in changes:
                 if change is None:

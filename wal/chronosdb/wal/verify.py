@@ -139,7 +139,7 @@ class _Verifier:
         """Check that a segment has a valid header and continues the previous segment."""
         path = layout.segment_path(self._report.directory, base)
         try:
-            header = read_header(self._disk, self._report.directory, base)
+            header, _ = read_header(self._disk, self._report.directory, base)
         except ValueError as error:
             self._report.add(path, base, str(error))
             return

@@ -192,6 +192,8 @@ class RecordRequest(Struct, frozen=True, array_like=True):
     partition: _Number
     lsn: _Number
     skip: _Number
+    #: Following records are welcome too, up to this size in all.
+    max_bytes: _Number = 0
 
 
 class RecordResponse(Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
@@ -47,11 +48,14 @@ from chronosdb.wal import (
     PartialRepair,
     UnreadableRecord,
     UnreadableTail,
+    scan_bytes,
 )
 
 logger = logging.getLogger(__name__)
 
 _CALL_S: Final = 5.0
+#: A larger corrupt range is fetched and written in parts of about this size.
+_WRITE_BYTES: Final = 16 * 1024 * 1024
 
 #: Errors that prevent a replica from following or leading.
 ReplicaFault: TypeAlias = LogCorrupt | CorruptRecord | CommittedLost | DiskFull
@@ -88,7 +92,7 @@ class Repairer:
         lsn: int,
         lock: LogLock,
     ) -> bool:
-        """Repair the record at `lsn`, and return whether it is intact now.
+        """Repair the record at `lsn` and the corrupt ones near it; return whether it is intact now.
 
         `mine` holds the local log's LSN range and epochs. `lock` guards the log against truncation.
 
@@ -96,78 +100,41 @@ class Repairer:
             UnreadableTail: a replica has the records, but the log must be closed to write them.
             LogFailed: the disk failed.
         """
-        name = f"{identity.topic}/{identity.partition}"
-        for node in replicas:
-            if node == self._me:
-                continue
-            try:
-                written = await self._repair(
-                    log, lsn, partial(self._request, node, identity, mine), lock
-                )
-            except UnreadableTail:
-                raise
-            except (BadCopy, CorruptRecord, DiskFull, OutOfRange, LogClosed, OSError) as error:
+        nodes = [node for node in replicas if node != self._me]
+        request = partial(self._request, identity, mine)
+        repair = _Repair(identity, log, lock, self._threads, nodes, request)
+        try:
+            return await repair.run(lsn)
+        finally:
+            self.repairs.records += repair.records
+            if repair.records:
                 logger.warning(
-                    "partition %s: cannot repair a corrupt record from node %s: %s",
-                    name,
-                    node,
-                    error,
+                    "partition %s: repaired the corrupt record at lsn %d and %d near it, with %d"
+                    " bytes from node %s",
+                    repair.name,
+                    lsn,
+                    repair.records - 1,
+                    repair.nbytes,
+                    nodes[0],
                 )
-                continue
-            if written is None:
-                continue
-            if not written:
-                return True
-            self.repairs.records += len(written)
-            logger.warning(
-                "partition %s: repaired the corrupt record at lsn %d with %d bytes from node %s",
-                name,
-                lsn,
-                sum(map(len, written)),
-                node,
-            )
-            return True
-        return False
-
-    async def _repair(
-        self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: LogLock
-    ) -> list[bytes] | None:
-        """Overwrite the corrupt record at `lsn`, and damaged neighbours, with a peer's copies.
-
-        Return the records written, or an empty list if nothing was corrupt after all. Return None
-        if the peer lacks a needed record.
-        """
-        records: list[bytes] = []
-        next_lsn = lsn
-        stop_lsn = lsn + 1
-        while True:
-            while next_lsn < stop_lsn:
-                if not (raw := await fetch(lsn, next_lsn)):
-                    return None
-                records.append(raw)
-                next_lsn += len(raw)
-            try:
-                async with lock:
-                    was_corrupt = await self._threads.run(log.repair, lsn, b"".join(records))
-            except PartialRepair as needed:
-                stop_lsn = needed.stop_lsn
-                if needed.start_lsn < lsn:
-                    records = []
-                    lsn = needed.start_lsn
-                    next_lsn = needed.start_lsn
-            else:
-                return records if was_corrupt else []
 
     async def _request(
-        self, node: str, identity: PartitionId, mine: Extent, first_lsn: int, lsn: int
+        self,
+        identity: PartitionId,
+        mine: Extent,
+        node: str,
+        *,
+        first_lsn: int,
+        lsn: int,
+        max_bytes: int,
     ) -> bytes:
-        """Fetch a copy of the record at `lsn` from another node, for a repair.
+        """Fetch a copy of the record at `lsn` from another node, with following ones up to `max_bytes`.
 
         Return empty bytes if that node lacks the record, or if its log may have diverged from ours.
         """
         raw = b""
         while True:
-            item = RecordRequest(identity.topic_id, identity.partition, lsn, len(raw))
+            item = RecordRequest(identity.topic_id, identity.partition, lsn, len(raw), max_bytes)
             response: RecordResponse | None = None
             with trio.move_on_after(_CALL_S):
                 try:
@@ -185,6 +152,111 @@ class Repairer:
             raw += response.raw
             if response.whole:
                 return raw if is_valid_source(response, mine, first_lsn, lsn + len(raw)) else b""
+
+
+@dataclass(slots=True)
+class _Repair:
+    """One repair of a log: of a corrupt record, and then of all that the same fault has spoilt."""
+
+    identity: PartitionId
+    log: Log
+    lock: LogLock
+    threads: Threads
+    #: The other replicas. The one that has helped last comes first.
+    nodes: list[str]
+    request: Callable[..., Awaitable[bytes]]
+    #: What was written so far.
+    records: int = 0
+    nbytes: int = 0
+
+    @property
+    def name(self) -> str:
+        """The partition's name in log messages."""
+        return f"{self.identity.topic}/{self.identity.partition}"
+
+    async def run(self, lsn: int) -> bool:
+        """Do as `Repairer.repair`."""
+        next_lsn = await self._replace(lsn, lsn, lsn + 1)
+        if next_lsn is None:
+            return False
+        # If corruption hides the end of the log, only reopening it shows what else is missing.
+        if self.records and not self.log.recovery.corruption:
+            with suppress(CorruptRecord, OutOfRange, LogClosed, OSError):
+                for gap in await self.threads.run(self.log.gaps_near, lsn):
+                    first_lsn = lsn if gap.lsn == next_lsn else gap.lsn
+                    await self._fill(first_lsn, gap.lsn, gap.next_lsn)
+        return True
+
+    async def _fill(self, first_lsn: int, lsn: int, stop_lsn: int) -> None:
+        """Replace a corrupt range. Raises CorruptRecord if no replica has a record of it."""
+        while lsn < stop_lsn:
+            next_lsn = await self._replace(first_lsn, lsn, min(stop_lsn, lsn + _WRITE_BYTES))
+            if next_lsn is None:
+                # As after any failed read, the log then reports the record until it is repaired.
+                next_lsn = (await self.threads.run(self.log.read, lsn)).next_lsn
+            lsn = next_lsn
+
+    async def _replace(self, first_lsn: int, lsn: int, stop_lsn: int) -> int | None:
+        """Do as `_copy`, with the first node that can help."""
+        for node in self.nodes:
+            try:
+                next_lsn = await self._copy(node, first_lsn, lsn, stop_lsn)
+            except UnreadableTail:
+                raise
+            except (BadCopy, CorruptRecord, DiskFull, OutOfRange, LogClosed, OSError) as error:
+                logger.warning(
+                    "partition %s: cannot repair a corrupt record from node %s: %s",
+                    self.name,
+                    node,
+                    error,
+                )
+                continue
+            if next_lsn is not None:
+                self.nodes.remove(node)
+                self.nodes.insert(0, node)
+                return next_lsn
+        return None
+
+    async def _copy(self, node: str, first_lsn: int, lsn: int, stop_lsn: int) -> int | None:
+        """Overwrite the corrupt records from `lsn` with as many as `node` has, up to `stop_lsn`.
+
+        Return the LSN after those that are intact now, or None if the node lacks a needed record.
+        The records from `first_lsn` to `lsn` have just been replaced too.
+        """
+        raw = bytearray()
+        needed_lsn = lsn + 1
+        while True:
+            while (next_lsn := lsn + len(raw)) < max(needed_lsn, stop_lsn):
+                more = await self.request(
+                    node,
+                    first_lsn=min(first_lsn, lsn),
+                    lsn=next_lsn,
+                    max_bytes=max(needed_lsn, stop_lsn) - next_lsn,
+                )
+                if not more:
+                    break
+                raw += more
+            if next_lsn < needed_lsn:
+                return None
+            try:
+                async with self.lock:
+                    was_corrupt = await self.threads.run(self.log.repair, lsn, bytes(raw))
+            except PartialRepair as needed:
+                needed_lsn = needed.stop_lsn
+                if needed.start_lsn < lsn:
+                    raw.clear()
+                    lsn = needed.start_lsn
+                continue
+            ends = await self.threads.run(_record_ends, bytes(raw), lsn)
+            if not was_corrupt:
+                return ends[0]
+            self.records += len(ends)
+            self.nbytes += len(raw)
+            return next_lsn
+
+
+def _record_ends(raw: bytes, lsn: int) -> list[int]:
+    return [record.next_lsn for record in scan_bytes(raw, lsn)]
 
 
 def is_valid_source(response: RecordResponse, mine: Extent, lsn: int, next_lsn: int) -> bool:
@@ -220,13 +292,14 @@ def extent_around(log: Log, lsn: int) -> Extent:
 def serve_record(
     opened: OpenReplica, item: RecordRequest, high_watermark: int, piece_bytes: int
 ) -> RecordResponse:
-    """Read part of a record for a peer's repair (blocking I/O); empty if missing or corrupt."""
+    """Read records, or part of one, for a peer's repair (blocking I/O); empty if there are none."""
     log = opened.log
     epoch_starts = [
         (entry.epoch, entry.lsn) for entry in opened.epochs.epoch_starts[-EPOCH_STARTS_MAX:]
     ]
     try:
-        raw = log.raw(item.lsn, 1)
+        # Only a single record takes several pieces, so each of them is cut from the same bytes.
+        raw = log.raw(item.lsn, min(item.max_bytes, piece_bytes))
     except (OutOfRange, CorruptRecord, LogClosed):
         raw = b""
     stop = item.skip + piece_bytes

@@ -125,7 +125,6 @@ class LogScrubber:
             except CorruptRecord:
                 # This failed read needs no second repair beside the one under way.
                 opened.log.clear_corruption()
-                opened.log.take_suspect_lsn()
                 return False
         return True
 
@@ -135,6 +134,14 @@ def describe(target: ScrubTarget, found: CorruptRange) -> str:
     return (
         f"the log of {_name(target)} (partitions/{target.identity.directory}) is corrupt from lsn"
         f" {found.start_lsn} to {found.stop_lsn} ({found.reason}); {_REMEDY}"
+    )
+
+
+def describe_suspect(target: ScrubTarget, lsn: int) -> str:
+    """Return a message for operators about a failed read that no repair or scrub has cleared."""
+    return (
+        f"the log of {_name(target)} (partitions/{target.identity.directory}) cannot be read at lsn"
+        f" {lsn}; if this lasts, {_REMEDY}"
     )
 
 

@@ -16,7 +16,7 @@ import trio
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.scrub.logs import LogScrubber, describe
+from chronosdb.node.scrub.logs import LogScrubber, describe, describe_suspect
 from chronosdb.node.scrub.progress import Cursor, load_progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
@@ -82,15 +82,17 @@ class Scrubber:
                 await self._save()
 
     async def problems(self) -> list[Problem]:
-        """Report the first corrupt log range of each partition that could not be repaired."""
-        corrupt = self._progress.corrupt
-        return [
-            ProblemKind.CORRUPT_LOG.problem(
-                describe(target, ranges[0]), topic=target.identity.topic
-            )
-            for target in (self._targets() if corrupt else ())
-            if (ranges := corrupt.get(target.identity.directory))
-        ]
+        """Report each log's first corrupt range, or else the record on which a read has failed."""
+        found = []
+        for target in self._targets() if self._enabled else ():
+            if ranges := self._progress.corrupt.get(target.identity.directory):
+                message = describe(target, ranges[0])
+            elif target.opened is not None and (lsn := target.opened.log.suspect_lsn) is not None:
+                message = describe_suspect(target, lsn)
+            else:
+                continue
+            found.append(ProblemKind.CORRUPT_LOG.problem(message, topic=target.identity.topic))
+        return found
 
     def metrics(self) -> list[Metric]:
         """Return the scrub's metrics."""
@@ -197,7 +199,7 @@ class Scrubber:
             return
         log = target.opened.log
         directory = target.identity.directory
-        if (lsn := log.take_suspect_lsn()) is not None:
+        if (lsn := log.suspect_lsn) is not None:
             await self._logs.scrub(target, lsn, lsn + 1)
         for known in list(self._progress.corrupt.get(directory, ())):
             if log.start_lsn < known.stop_lsn and known.start_lsn < log.end_lsn:
