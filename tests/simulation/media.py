@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from chronosdb.node.app.clustered import ClusterMode
+from chronosdb.node.replication.replica import Replica
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.random_source import Random
 from chronosdb.wal import DataDir, layout
@@ -12,12 +13,14 @@ from chronosdb.wal.segment import file_position
 from tests.simulation.computer import Computer
 from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
-from tests.support.packing import content, is_packed
+from tests.support.packing import content, is_packed, pack_at_once
 from tests.support.searching import searchable
 
 
 def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     """Corrupt a random log position on `keeper`'s node, if two other nodes have the segment."""
+    if world.swarm.splits:
+        _pack_one(supervisor.computer, random)
     others = [list(_segments(one)) for one in world.computers if one is not supervisor.computer]
     places = [
         place
@@ -43,6 +46,29 @@ def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     damage(path, position)
 
 
+def _pack_one(computer: Computer, random: Random) -> None:
+    """Pack a sealed segment, because a split's own packing often comes after the faults."""
+    disk = computer.disk
+    sealed = [
+        (replica.log, segment)
+        for replica in _replicas(computer)
+        if replica.log and not replica.log_lock.is_held and not disk.pending_names
+        for segment in replica.log.segments()[:-1]
+    ]
+    if sealed:
+        log, segment = random.choice(sealed)
+        path = layout.segment_path(log.directory, segment.start.lsn)
+        if disk.exists(path) and not (
+            is_packed(content(disk, path)) or disk.has_media_errors(path)
+        ):
+            pack_at_once(log, segment.start.lsn, segment.end.lsn)
+
+
+def _replicas(computer: Computer) -> list[Replica]:
+    member = computer.node.mode if computer.node and computer.serves else None
+    return member.replica_manager.replicas() if isinstance(member, ClusterMode) else []
+
+
 def _is_spare(packed: bytes, position: int) -> bool:
     """Tell whether a flip changes nothing that a packed file holds, so that no repair is due."""
     flipped = bytearray(packed)
@@ -60,8 +86,7 @@ def unrepaired(world: World) -> Iterator[str]:
 
 def _segments(computer: Computer) -> Iterator[tuple[str, int]]:
     """Yield the path and used size of each segment that has records, all of them committed."""
-    member = computer.node.mode if computer.node and computer.serves else None
-    for replica in member.replica_manager.replicas() if isinstance(member, ClusterMode) else ():
+    for replica in _replicas(computer):
         directory = DataDir(DATA_DIR).partition(replica.identity.directory)
         for segment in replica.log.segments() if replica.log else ():
             start, end = segment.start.lsn, segment.end.lsn

@@ -8,7 +8,8 @@ from contextlib import closing, suppress
 from itertools import pairwise
 
 from chronosdb.node.backup.exporter import Exporter
-from chronosdb.testing.memory_disk import MemoryDisk
+from chronosdb.node.runtime.disk_watch import WatchedDisk
+from chronosdb.testing.memory_disk import Inode, MemoryDisk
 from chronosdb.wal import DiskFull, Log, layout
 from chronosdb.wal.packed import BLOCK_BYTES, PackedWriter
 from chronosdb.wal.segment import file_position
@@ -60,6 +61,21 @@ def _store_packed(disk, path, plain):
     return packing
 
 
+def pack_at_once(log, base_lsn, end_lsn):
+    """Pack a sealed, durable segment between two steps of its node. Open files stay plain."""
+    disk = _disk_of(log)
+    path = layout.segment_path(log.directory, base_lsn)
+    plain = content(disk, path)[: file_position(base_lsn, end_lsn)]
+    disk._names[path] = disk._durable_names[path] = Inode(disk._inode(path).number)
+    log._reader.may_be_packed = True
+    log._reader.packed = {**log._reader.packed, base_lsn: _store_packed(disk, path, plain)}
+    log._reader.close_files()
+
+
+def _disk_of(log):
+    return log.disk._disk if isinstance(log.disk, WatchedDisk) else log.disk
+
+
 def content(disk, path):
     """Return a file's bytes without its media errors, and without a call that could fail."""
     return bytes(disk._inode(path).cached)
@@ -73,14 +89,10 @@ def _pack_when_sealed(patch):
     follow = Log._follow
 
     def follow_and_pack(log, sealed, drafts):
-        size = file_position(sealed.base_lsn, log.end_lsn)
+        end_lsn = log.end_lsn
         records = follow(log, sealed, drafts)
-        path = layout.segment_path(log.directory, sealed.base_lsn)
-        if isinstance(log.disk, MemoryDisk) and layout.base_name(log.directory) != "journal":
-            packing = _store_packed(log.disk, path, content(log.disk, path)[:size])
-            log._reader.packed = {**log._reader.packed, sealed.base_lsn: packing}
-            log._reader.may_be_packed = True
-            log._reader.close_files()
+        if layout.base_name(log.directory) != "journal":
+            pack_at_once(log, sealed.base_lsn, end_lsn)
         return records
 
     patch.setattr(Log, "_follow", follow_and_pack)
