@@ -11,6 +11,15 @@ from typing import Final, Literal, TypeAlias
 
 Interface: TypeAlias = Literal["shell", "http", "kafka"]
 
+#: The next step after an error whose cause may lie anywhere in the cluster.
+SEE_STATUS: Final = "see `chronos cluster status`"
+#: What it means if a node has taken a write, and does not answer.
+STALL_ADVICE: Final = f"a disk may hang, or most replicas may be out of reach; {SEE_STATUS}"
+#: What it means if a partition's leader is out of reach, and stays the leader.
+FAILOVER_ADVICE: Final = (
+    f"if no other node takes over, the cluster may have lost its majority; {SEE_STATUS}"
+)
+
 #: By the ending of a message, its replacement in each interface that can show it.
 REMEDIES: Final[dict[str, dict[Interface, str]]] = {
     "create it first (create_topic)": {

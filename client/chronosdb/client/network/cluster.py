@@ -23,6 +23,7 @@ from chronosdb.client.network.metadata_refresher import MetadataRefresher
 from chronosdb.client.network.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import not_sent
+from chronosdb.common.advice import FAILOVER_ADVICE, STALL_ADVICE
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     ChronosError,
@@ -249,10 +250,23 @@ class Cluster:
         """
         while address := self.leaders.of(partition):
             # The leader can change during the wait, so look it up on each iteration.
-            if (connection := self._nodes.at(address)) is not None:
+            if (connection := self._leader_at(address, partition)) is not None:
                 return connection
             await self._nodes.changed.wait()
         return await self._nodes.any()
+
+    def _leader_at(self, address: str, partition: Partition) -> Connection | None:
+        """Do as `ConnectionPool.at`, with an error that says why that node is needed."""
+        try:
+            return self._nodes.at(address)
+        except ConnectionLost as error:
+            if not self.clustered:
+                raise
+            raise type(error)(
+                f"{error.message}; that node leads partition {partition.number} of topic"
+                f" {partition.topic!r}: {FAILOVER_ADVICE}",
+                details=error.details,
+            ) from error
 
     async def node(self, address: str) -> Connection:
         """Return a connection to the node at `address`; see `ConnectionPool.node`."""
@@ -424,7 +438,7 @@ async def _outcome(
             return await sent_request[1].wait(expected)
         except ChronosError as error:
             return error
-    return Timeout("no answer arrived in time; the outcome is unknown")
+    return Timeout(f"no answer arrived in time; the outcome is unknown; {STALL_ADVICE}")
 
 
 def _send_on(connection: Connection, make_request: RequestFactory) -> SentRequest:

@@ -14,6 +14,7 @@ from typing import Final, TypeAlias, TypeVar
 import anyio
 
 from chronosdb.client.runtime.backoff import Backoff
+from chronosdb.common.advice import STALL_ADVICE
 from chronosdb.wire.errors import ChronosError, ConnectionLost, NotLeader, Timeout
 
 T = TypeVar("T")
@@ -56,6 +57,7 @@ class Retry:
             Timeout: the deadline passed during an attempt.
         """
         reported: ChronosError | None = None
+        last: ChronosError | None = None
         with anyio.move_on_after(self.timeout_s):
             for delay_s in self.delays_s():
                 if not isinstance(reported, _UNKNOWN):
@@ -71,7 +73,10 @@ class Retry:
                 if reported is None or isinstance(last, _UNKNOWN):
                     reported = last
                 await pause(last, delay_s)
-        raise reported or Timeout(f"no answer within {self.timeout_s:g} s; the outcome is unknown")
+        cause = STALL_ADVICE if last is None else f"the attempt before had failed: {last.message}"
+        raise reported or Timeout(
+            f"no answer within {self.timeout_s:g} s; the outcome is unknown; {cause}"
+        )
 
 
 class Redial:

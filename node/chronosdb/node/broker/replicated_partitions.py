@@ -14,6 +14,7 @@ from typing import Final
 import trio
 from typing_extensions import override
 
+from chronosdb.common.advice import SEE_STATUS
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
 from chronosdb.node.broker.readiness import LeaderReadiness
@@ -144,12 +145,17 @@ class ReplicatedPartitions(PartitionManager):
     def not_leader_error(self, info: TopicInfo, index: int) -> ChronosError:
         where = f"partition {index} of topic {info.name!r}"
         leader = info.leaders[index]
-        if leader == self._node_id:
-            return Overloaded(f"{where} is about to be led by this node", details={"leader": ""})
-        address = self._address(leader)
-        if not address:
-            return Overloaded(f"{where} has no leader now; try again", details={"leader": ""})
-        return NotLeader(f"{where} is led by node {leader}", details={"leader": address})
+        if leader != self._node_id and (address := self._address(leader)):
+            return NotLeader(f"{where} is led by node {leader}", details={"leader": address})
+        # Without a lease, the metadata may be stale: it cannot change without a majority.
+        if not self._replica_manager.has_lease:
+            why = f"node {self._node_id} has no lease from a majority of the cluster"
+        elif leader == self._node_id:
+            why = f"node {leader} was elected, and is not serving it yet"
+        else:
+            why = f"it waits for its in-sync replicas on {', '.join(info.isrs[index])}"
+        message = f"{where} has no leader now: {why}; {SEE_STATUS}"
+        return Overloaded(message, details={"leader": ""})
 
     @override
     def open_partitions(self) -> list[Partition]:

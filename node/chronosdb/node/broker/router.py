@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import trio
 
+from chronosdb.common.advice import FAILOVER_ADVICE, SEE_STATUS, STALL_ADVICE
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
@@ -166,7 +167,14 @@ class Router:
         leader = self._remote_leader(request.topic, request.partition)
         route = self._routes.get(type(request))
         response = request.expected() if route is None else cast("type[R]", route.response)
-        return await self.request(leader, message, response, traffic)
+        try:
+            return await self.request(leader, message, response, traffic)
+        except Timeout as error:
+            if SEE_STATUS in error.message:
+                raise
+            where = f"partition {request.partition} of topic {request.topic!r}"
+            why = f"{error.message}; node {leader} leads {where}: {FAILOVER_ADVICE}"
+            raise Timeout(why, details=error.details) from None
 
     async def request(
         self, node: str, message: m.Message, response: type[R], traffic: Traffic
@@ -242,7 +250,9 @@ class Router:
     def _remote_leader(self, topic: str, index: int) -> str:
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
-            raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")
+            raise Overloaded(
+                f"partition {index} of topic {topic!r} has no leader now; {SEE_STATUS}"
+            )
         return leader
 
     async def _publish(self, partition: Partition, request: m.Publish) -> m.Published:
@@ -276,6 +286,4 @@ async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], 
 
 def timeout_error() -> Timeout:
     """Return the error for a partition that did not respond in time."""
-    return Timeout(
-        f"a partition did not respond within {RESPONSE_TIMEOUT_MS} ms; check its replicas"
-    )
+    return Timeout(f"a partition did not respond within {RESPONSE_TIMEOUT_MS} ms; {STALL_ADVICE}")

@@ -20,6 +20,7 @@ from typing import Final, NamedTuple, Protocol
 
 import trio
 
+from chronosdb.common.advice import SEE_STATUS
 from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.metadata import forwarding
 from chronosdb.node.metadata.barriers import Barriers
@@ -452,7 +453,8 @@ class Metadata:
         """
         if self._env.disk.free_bytes(self._directory) < _SPARE_BYTES:
             raise Overloaded(
-                "no disk space to change topics, groups, schedules or users: free some space"
+                "no disk space to change topics, groups, schedules or users: free some space;"
+                f" {SEE_STATUS}"
             )
         return await self.submit(command, as_leader=as_leader)
 
@@ -477,7 +479,7 @@ class Metadata:
                 self._responded = trio.Event()
         raise Timeout(
             f"the metadata request timed out after {_SUBMIT_TIMEOUT_S} s: check that a majority of"
-            " the nodes is running"
+            f" the nodes is running, and that no disk hangs; {SEE_STATUS}"
         )
 
     async def read(self) -> ClusterView:

@@ -226,6 +226,11 @@ class ReplicaManager:
         """List this node's replicas, by topic id and partition."""
         return [self._replicas[key] for key in sorted(self._replicas)]
 
+    @property
+    def has_lease(self) -> bool:
+        """Whether this node holds the lease without which it serves no partition."""
+        return self._lease.held
+
     def leading(self, identity: PartitionId) -> Partition | None:
         """Return a partition if this node serves it and holds the node lease."""
         replica = self._replicas.get(_key(identity))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from chronosdb.common.advice import SEE_STATUS
 from chronosdb.raft import Outcome, RefusedError, Result, Status
 from chronosdb.wal import (
     DiskFull,
@@ -37,7 +38,7 @@ def from_log_error(error: WalError) -> ChronosError:
         case LogClosed():
             return Overloaded("the node is shutting down; try again when it is back")
         case DiskFull():
-            return Overloaded(f"no disk space: {error}")
+            return Overloaded(f"no disk space: {error}; {SEE_STATUS}")
         case OutOfFiles():
             return Overloaded(str(error))
         case UnreadableRecord():

@@ -22,6 +22,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.common.advice import SEE_STATUS
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.reader import Fired, Stored
 from chronosdb.node.partition.views.state import PartitionState
@@ -679,7 +680,7 @@ class Committer:
         self._state.index.on_change()  # The indexer may have space to give back.
         if shed := [proposal for proposal in cycle.proposals if proposal.sheddable]:
             # Decide the rest again at once, before new publishes can join it and make it too large.
-            self._refuse(shed, Overloaded(f"no disk space for more events: {error}"))
+            self._refuse(shed, Overloaded(f"no disk space for more events: {error}; {SEE_STATUS}"))
             return DECIDING
         if self._stopping:
             # Do not wait for space: the topic may be being deleted to free some.
