@@ -13,8 +13,7 @@ from chronosdb.wal.segment import file_position
 from tests.simulation.computer import Computer
 from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
-from tests.support.packing import content, is_packed, pack_at_once
-from tests.support.searching import searchable
+from tests.support.packing import content, is_packed, is_spare, pack_at_once
 
 
 def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
@@ -36,7 +35,7 @@ def corrupt_log(world: World, supervisor: Supervisor, random: Random) -> None:
     position = random.randrange(size)
     damage = random.choice((disk.break_sector, disk.flip_bit))
     if (path, size) in packed:
-        if damage == disk.flip_bit and _is_spare(content(disk, path), position):
+        if damage == disk.flip_bit and is_spare(content(disk, path), position):
             return
         world.trace.fault("packed segment damaged")
     if damage == disk.break_sector:
@@ -52,28 +51,20 @@ def _pack_one(computer: Computer, random: Random) -> None:
     sealed = [
         (replica.log, segment)
         for replica in _replicas(computer)
-        if replica.log and not replica.log_lock.is_held and not disk.pending_names
+        if replica.log and not replica.log_lock.is_held
         for segment in replica.log.segments()[:-1]
     ]
     if sealed:
         log, segment = random.choice(sealed)
         path = layout.segment_path(log.directory, segment.start.lsn)
-        if disk.exists(path) and not (
-            is_packed(content(disk, path)) or disk.has_media_errors(path)
-        ):
+        is_settled = disk.exists(path) and not any(path in names for names in disk._pending_names)
+        if is_settled and not is_packed(content(disk, path)) and not disk.has_media_errors(path):
             pack_at_once(log, segment.start.lsn, segment.end.lsn)
 
 
 def _replicas(computer: Computer) -> list[Replica]:
     member = computer.node.mode if computer.node and computer.serves else None
     return member.replica_manager.replicas() if isinstance(member, ClusterMode) else []
-
-
-def _is_spare(packed: bytes, position: int) -> bool:
-    """Tell whether a flip changes nothing that a packed file holds, so that no repair is due."""
-    flipped = bytearray(packed)
-    flipped[position] ^= 1
-    return searchable(flipped) == searchable(packed)
 
 
 def unrepaired(world: World) -> Iterator[str]:

@@ -85,6 +85,13 @@ def is_packed(data):
     return data.startswith(b"CHRP")
 
 
+def is_spare(packed, position):
+    """Tell whether `flip_bit` there changes nothing that a packed file holds."""
+    flipped = bytearray(packed)
+    flipped[position] ^= 1
+    return searchable(flipped) == searchable(packed)
+
+
 def _pack_when_sealed(patch):
     follow = Log._follow
 
@@ -129,6 +136,8 @@ def _redirect_damage(patch):
                 number, at = divmod(pos, BLOCK_BYTES)
                 start, stop = block_bounds(packed)[number : number + 2]
                 pos = start + (stop - start) * at // BLOCK_BYTES
+                while is_spare(packed, pos):
+                    pos -= 1
             strike(disk, path, pos)
 
         return strike_block

@@ -23,8 +23,6 @@ from chronosdb.wal.layout import DataDir
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wire import EventBatch, Row, encode_batch
 
-pytestmark = pytest.mark.usefixtures("segment_kind")
-
 Read = Callable[[], Any]
 
 LOG_ID = bytes(range(16))

@@ -95,6 +95,8 @@ async def test_a_transient_read_error_is_not_corruption(autojump_clock, caplog, 
         assert "repair" not in caplog.text
 
 
+# It counts reads, and a packed segment needs more of them.
+@pytest.mark.parametrize("segment_kind", ["plain"], indirect=True)
 async def test_a_pass_keeps_to_its_rate_and_resumes_after_a_power_cut(autojump_clock):
     async with broker(autojump_clock, **DAILY | {"scrub_rate_bytes": STEP_BYTES // 20}) as node:
         async with node.library() as db:
