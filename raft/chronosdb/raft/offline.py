@@ -27,11 +27,15 @@ _INDEX_GAP: Final = 1_000_000_000
 
 
 def encode_view(view: ClusterView) -> bytes:
-    """Encode the metadata for a backup: a snapshot without webhooks' keys. Safe in any thread."""
+    """Encode the metadata for a backup: a snapshot without webhooks' keys. Safe in any thread.
+
+    The times of splits are left out too, because `chronos backup create` of 0.6.0 cannot read them.
+    They matter only for connections from before a split, and a restored cluster has none.
+    """
+    topics = {name: replace(topic, split_ms=0) for name, topic in view.topics.items()}
     webhooks = {name: WebhookRecord(one.definition) for name, one in view.webhooks.items()}
-    image: bytes = msgpack.packb(
-        ClusterState.from_view(replace(view, webhooks=webhooks)).to_plain()
-    )
+    state = ClusterState.from_view(replace(view, webhooks=webhooks, topics=topics))
+    image: bytes = msgpack.packb(state.to_plain())
     return image
 
 
