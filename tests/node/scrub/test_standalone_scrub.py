@@ -60,6 +60,8 @@ async def test_a_deleted_segment_is_reported_until_its_topic_is_deleted(node, db
     await until(lambda: not progress(node).corrupt)
 
 
+# A packed block would also hold a record that the next checkpoint needs, which stops the node.
+@pytest.mark.parametrize("segment_kind", ["plain"], indirect=True)
 async def test_corruption_that_a_client_meets_is_reported_before_the_next_pass(autojump_clock):
     async with broker(autojump_clock, **DAILY) as node, node.library() as db:
         await fill(db)
@@ -68,6 +70,7 @@ async def test_corruption_that_a_client_meets_is_reported_before_the_next_pass(a
         node.disk.break_sector(segments(node)[0], 9000)
         with pytest.raises(ChronosError):
             await db.get("t", "e4")
+        assert await corruption(db)
         await trio.sleep(62)
         assert await corruption(db)
 
