@@ -137,6 +137,25 @@ async def test_an_earlier_event_of_a_hidden_id_does_not_come_back(clock):
         assert await db.get("t", "id", key=own) == before
 
 
+async def test_status_says_that_the_cleaning_waits_for_disk_space(site):
+    async def waiting():
+        notices = (await db.cluster.status()).notices or ()
+        return [one.topic for one in notices if one.kind == "copies_waiting"]
+
+    published = events("job", 20_000)
+    async with site() as ((node, *_), db):
+        await db.publish_many("t", published)
+        await db.split_topic("t", 2)
+        capacity = node.disk.capacity
+        node.disk.capacity = node.disk.used_bytes
+        await trio.sleep(CLEANED_S)
+        assert await waiting() == ["t"]
+        node.disk.capacity = capacity
+        await trio.sleep(61)
+        assert await waiting() == []
+        assert counts(node, [one.payload for one in published]) == {1}
+
+
 async def test_the_cleaning_keeps_to_its_rate(clock, monkeypatch):
     monkeypatch.setattr(copies, "_RATE", 50_000)
     published = events("job", 20_000)

@@ -143,7 +143,7 @@ class ClusterMode:
         )
         sizes = partial(replica_sizes, self.replica_manager)
         self._storage = StorageCheck(
-            env, directory, opener.defaults, metadata, self.partition_manager, sizes
+            env, directory, opener, metadata, self.partition_manager, sizes
         )
         self._assigner = Assigner(metadata, calls, self._is_controller)
         self.owners = ClusterOwners(me, lambda: metadata.view)

@@ -55,7 +55,7 @@ class StandaloneMode:
         self.owners = StandaloneOwners()
         self.scheduler_leadership = SchedulerLeadership(self.metadata)
         self._storage = StorageCheck(
-            env, directory, opener.defaults, self.metadata, self.partition_manager, self._log_sizes
+            env, directory, opener, self.metadata, self.partition_manager, self._log_sizes
         )
         self._finalizer = Finalizer(env, config, self.metadata)
         start_journal(guard.keeper, opener, self._finalizer)

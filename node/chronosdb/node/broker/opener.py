@@ -54,6 +54,8 @@ class PartitionOpener:
         self.data_dir = data_dir
         self.views = views
         self._reads = ReadResources(defaults.cache_bytes)
+        #: The replicas that cannot remove a split's copies for lack of disk space.
+        self.short_of_space = self._reads.indexers.short_of_space
         self._timer_memory = TimerMemory(
             defaults.timer_bytes, DedupMemory(defaults.filter_bytes), wheel_size=defaults.wheel_size
         )

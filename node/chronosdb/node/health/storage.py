@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from chronosdb.node.broker.opener import PartitionDefaults
+from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.controller.disk_space import full_threshold
 from chronosdb.node.health.report import abbreviated
@@ -21,7 +21,7 @@ from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
-from chronosdb.wire.problems import ProblemKind
+from chronosdb.wire.problems import NOTICE, ProblemKind
 from chronosdb.wire.units import format_bytes
 
 #: A disk is filling once the logs take this share of the space that they can have.
@@ -37,7 +37,7 @@ class StorageCheck:
     env: Environment
     #: Any directory on the data volume.
     directory: str
-    defaults: PartitionDefaults
+    opener: PartitionOpener
     metadata: Metadata
     partition_manager: PartitionManager
     #: The topic and size of each log on this node, followers included.
@@ -46,7 +46,9 @@ class StorageCheck:
     async def __call__(self) -> list[Problem]:
         """Return this node's current disk and log retention problems."""
         stalls = self._stall() or await self._stalled_partitions()
-        return [*stalls, *await self._disk_problems(), *await self._pinned_logs()]
+        waiting = sorted({one.topic for one in self.opener.short_of_space})
+        notices = map(_copies_waiting, waiting)
+        return [*stalls, *await self._disk_problems(), *await self._pinned_logs(), *notices]
 
     def _stall(self) -> list[Problem]:
         watch = self.env.disk_watch
@@ -83,8 +85,10 @@ class StorageCheck:
 
     async def _disk_problems(self) -> list[Problem]:
         free = self.env.disk.free_bytes(self.directory)
-        reserve = self.defaults.log.disk_reserve_bytes
-        if free <= max(full_threshold(reserve), reserve + self.defaults.log.allocate_min_bytes):
+        reserve = self.opener.defaults.log.disk_reserve_bytes
+        if free <= max(
+            full_threshold(reserve), reserve + self.opener.defaults.log.allocate_min_bytes
+        ):
             message = (
                 f"the disk is full: {format_bytes(free)} free, and disk_reserve is"
                 f" {format_bytes(reserve)}; enlarge the volume, set a retention or delete topics"
@@ -111,7 +115,9 @@ class StorageCheck:
 
     def _is_unlimited(self, topic: str) -> bool:
         info = self.metadata.view.topics.get(topic)
-        return info is not None and not retention_for(self.defaults.retention, topic, info.settings)
+        return info is not None and not retention_for(
+            self.opener.defaults.retention, topic, info.settings
+        )
 
     async def _pinned_logs(self) -> list[Problem]:
         pinned = Counter[tuple[str, str | None]]()
@@ -133,6 +139,14 @@ def waiting_metric(watch: DiskWatch) -> Metric:
         "The age of the oldest write, fsync or lookup that has not returned; 0 if there is none."
     )
     return Metric("disk_write_waiting_seconds", about, [], [((), watch.waiting_s())])
+
+
+def _copies_waiting(topic: str) -> Problem:
+    message = (
+        f"the copies that the split of topic {topic} has made cannot be removed, because the disk"
+        " is too full to rewrite a segment; free some space, or enlarge the volume"
+    )
+    return Problem("copies_waiting", NOTICE, "", topic, message)
 
 
 def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:

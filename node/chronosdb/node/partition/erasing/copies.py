@@ -27,6 +27,7 @@ from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DiskFull, OutOfRange, SegmentInfo, WalError
+from chronosdb.wal.disk import full_disk_is_clean
 
 logger = logging.getLogger(__name__)
 
@@ -85,9 +86,12 @@ class CopyRemover:
     async def run(self) -> None:
         """Remove copies until none is left."""
         wait_s = _DELAY_S
-        while self.has_work():
-            await trio.sleep(wait_s)
-            wait_s = await self._try_step()
+        try:
+            while self.has_work():
+                await trio.sleep(wait_s)
+                wait_s = await self._try_step()
+        finally:
+            self._shared.short_of_space.discard(self._identity)
 
     def _next_segment(self) -> SegmentInfo | None:
         """Return the oldest segment from before the last split that was not cleaned since."""
@@ -103,6 +107,7 @@ class CopyRemover:
         is_hidden = self._state.hidden.partitions == self._ancestry().partitions
         if not is_hidden or self._feature_level() < FeatureLevel.V6:
             return _RECHECK_S
+        self._shared.short_of_space.discard(self._identity)
         try:
             if (segment := self._next_segment()) is None:
                 async with self._shared.cleaning:
@@ -116,6 +121,8 @@ class CopyRemover:
         except OutOfRange:
             return _RECHECK_S
         except (OSError, WalError) as error:
+            if isinstance(error, DiskFull):
+                self._shared.short_of_space.add(self._identity)
             logger.warning(
                 "partition %s: cannot free the space of the split's copies, will retry: %s",
                 self._name,
@@ -136,7 +143,8 @@ class CopyRemover:
             wanted = hidden.offsets, hidden.visible, copied_lsn
             copy = await self._run(lambda: log.copy_segment(base_lsn, tag=tag))
         try:
-            await self._run_paced(copy.build(hidden_changes(log, copy.segment, *wanted)))
+            with full_disk_is_clean("copy a segment"):
+                await self._run_paced(copy.build(hidden_changes(log, copy.segment, *wanted)))
             index = self._state.index
             async with self._shared.building:
                 await self._run(index.delete, index.remove_within(copy.segment))

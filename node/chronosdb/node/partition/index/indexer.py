@@ -17,6 +17,7 @@ import trio
 from chronosdb.node.partition.index.builder import Builder
 from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.signal import Signal
@@ -47,6 +48,8 @@ class Indexers:
         self.building = trio.Lock()
         #: One segment at a time is cleaned of a split's copies, which bounds the rate.
         self.cleaning = trio.Lock()
+        #: The replicas whose cleaning waits for disk space.
+        self.short_of_space: set[PartitionId] = set()
         self.indexes: list[EventIndex] = []
 
     @property
