@@ -15,7 +15,7 @@ import trio
 from chronosdb.raft import LATEST_LEVEL
 from tests.process.load.display import workplace
 from tests.process.machine_cluster import assert_whole, fill, machine_cluster
-from tests.process.rolling_upgrade import CURRENT, RELEASED, extract
+from tests.process.rolling_upgrade import CURRENT, RELEASED, extract, level_of
 from tests.process.upgrade_jobs import MODES, long_jobs
 from tests.support.pki import Pki
 
@@ -62,7 +62,8 @@ async def upgrade(directory, released):
                 await roll(cluster, CURRENT, "upgrade", kill=False)
                 await roll(cluster, released, "rollback", kill=False)
                 await roll(cluster, CURRENT, "upgrade", kill=True)
-                await db.cluster.finalize_upgrade()
+                if level_of(released) < LATEST_LEVEL:
+                    await db.cluster.finalize_upgrade()
                 assert (await db.cluster.upgrade_status()).feature_level == LATEST_LEVEL
                 for topic in MODES:
                     click.echo(f"splitting {topic}")

@@ -38,7 +38,15 @@ from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
 
 #: The commits of the released versions, newest first.
-RELEASED: Final = ("b0dd81d9", "331f9415", "125d5f5a", "7a1395b0", "6ebb941a", "8d2c59e")
+RELEASED: Final = (
+    "e9666b98",
+    "b0dd81d9",
+    "331f9415",
+    "125d5f5a",
+    "7a1395b0",
+    "6ebb941a",
+    "8d2c59e",
+)
 #: The last release whose clusters had no workers.
 BEFORE_MACHINES: Final = "331f9415"
 _SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
@@ -80,7 +88,9 @@ async def run_released_client(released: Version, servers: str, *credentials: str
 
 
 async def expect_refusal(node: NodeProcess, released: Version) -> None:
-    """Check that the released version does not open a finalized data directory."""
+    """Check that the released version does not open a data directory of a higher level."""
+    if level_of(released) == LATEST_LEVEL:
+        return
     node.wrapper = released
     with pytest.raises(NodeDied, match="identity has format"):
         await node.start(_STEP_TIMEOUT_S)
@@ -147,7 +157,8 @@ class RollingUpgrade(Load):
 
     async def _finalize(self) -> None:
         click.echo(await self.cluster.command("upgrade", "status"))
-        await self.cluster.command("upgrade", "finalize", "--yes")
+        if self._level < LATEST_LEVEL:
+            await self.cluster.command("upgrade", "finalize", "--yes")
         status = json.loads(await self.cluster.command("upgrade", "status", "--json"))
         assert status["feature_level"] == LATEST_LEVEL, status
         async with self._connect() as db:
