@@ -87,12 +87,11 @@ async def test_a_retried_dead_letter_is_stopped_at_the_place_at_which_it_is_list
 
 
 @pytest.mark.parametrize(
-    ("wrong", "status"),
-    [({"message_id": "b"}, 404), ({"offset": 2**62}, 404), ({"partition": 99}, 404)],
+    "wrong", [{"message_id": "b"}, {"key": "other"}, {"offset": 2**62}, {"partition": 99}]
 )
-async def test_a_place_that_has_no_such_event_changes_nothing(node, db, wrong, status):
+async def test_a_place_that_has_no_such_event_changes_nothing(node, db, wrong):
     query = {"message_id": "a", **await publish(db, after="1h"), **wrong}
-    await Api(node).call("DELETE", EVENT, status, **query)
+    await Api(node).call("DELETE", EVENT, 404, **query)
     assert (await db.get("t", "a")).state == "pending"
 
 

@@ -124,7 +124,7 @@ class RescheduleWhere(m.Call[RescheduledWhere], frozen=True, array_like=True, ta
 class ChangeAt(m.Call[m.Changed], frozen=True, array_like=True, tag=660):
     """Change the one event at an offset, and no other of its id. A node below 0.8.0 refuses this.
 
-    The outcome is "not_found" if that event has another id, or if there is no retry to make due.
+    The outcome is "not_found" if that event has another id or `key`, or has no retry to make due.
     """
 
     topic: Name
@@ -133,6 +133,7 @@ class ChangeAt(m.Call[m.Changed], frozen=True, array_like=True, tag=660):
     message_id: RawId
     action: ChangeAction
     due_ms: Annotated[int, Meta(ge=NOW, le=MAX_TIME_MS)] | None = None
+    key: Key | None = None
     group: Name | None = None
     #: As in `m.WithdrawRunning`.
     user: Label = ""

@@ -84,7 +84,9 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
         if await backend.stories.retry_at(leader, request.group, offset):
             outcome = "rescheduled"
         return m.Changed(NO_REQUEST, outcome)
-    change = partial(leader.change, request.message_id, request.due_ms, offset=offset)
+    change = partial(
+        leader.change, request.message_id, request.due_ms, key=request.key, offset=offset
+    )
     outcome = await await_callback_in_time(change)
     if outcome == "already_fired" and request.action != "change":
         retries = request.action != "queued"

@@ -123,7 +123,9 @@ async def cancel_event(
 
     cancel = withdraw if kind else call.session.cancel
     if place := place_of(query.partition, query.offset):
-        outcome = await _change_at(call, topic, message_id, place, _ACTIONS[kind])
+        outcome = await _change_at(
+            call, topic, message_id, place, _ACTIONS[kind], key=query.raw_key()
+        )
     else:
         outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
@@ -140,7 +142,9 @@ async def reschedule_event(
     due = new_due_ms(body.at, body.after, call.now_ms())
     due = NOW if due is None else due
     if place := place_of(query.partition, query.offset):
-        outcome = await _change_at(call, topic, message_id, place, "change", due=due)
+        outcome = await _change_at(
+            call, topic, message_id, place, "change", key=query.raw_key(), due=due
+        )
     else:
         move = partial(call.session.reschedule, due_ms=due)
         outcome = await _change(call, topic, message_id, query.raw_key(), move)
@@ -275,10 +279,11 @@ async def _change_at(
     place: tuple[int, int],
     action: ChangeAction,
     *,
+    key: bytes | None,
     due: int | None = None,
 ) -> Outcome:
     """Apply a change to the event at a place, and return the outcome. Raises NotFound."""
-    request = ChangeAt(topic, *place, check_message_id(message_id), action, due)
+    request = ChangeAt(topic, *place, check_message_id(message_id), action, due, key)
     if (outcome := await send_change(call, request)) == "not_found":
         raise _unknown(topic, message_id, f" at offset {place[1]} of partition {place[0]}")
     return outcome
