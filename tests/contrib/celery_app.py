@@ -155,6 +155,26 @@ def gated(task, countdown: float) -> None:
         raise task.retry(countdown=countdown)
 
 
+@shared_task(
+    name="unlucky",
+    bind=True,
+    acks_late=True,
+    autoretry_for=(ConnectionError,),
+    default_retry_delay=0,
+    retry_on_worker_lost=True,
+)
+def unlucky(task, label: str, way: str) -> None:
+    """Fail once, when a file with the label's name exists."""
+    blocked(label)
+    if task.request.retries:
+        return
+    if way == "death":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if way == "automatic":
+        raise ConnectionError
+    raise task.retry(**({"queue": "mail", "routing_key": "mail.again"} if way == "moved" else {}))
+
+
 @shared_task(name="rejected", acks_late=True)
 def rejected() -> None:
     raise Reject("no", requeue=False)

@@ -28,6 +28,7 @@ from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.runtime import new_id, now_s
+from chronosdb.contrib.celery.stops import check_retry
 from chronosdb.contrib.task_identity import split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
@@ -289,6 +290,7 @@ class Channel(StdChannel):
         envelope.exchange = exchange or ""
         envelope.routing_key = routing_key or ""
         try:
+            check_retry(self.broker.db, envelope)
             self.broker.publish(envelope, send_id, mandatory=mandatory)
         except ChronosError as error:
             if error.retryable or not may_be_continuation():
@@ -437,6 +439,11 @@ class Channel(StdChannel):
     def message_to_python(self, message: Message) -> Message:
         """Return the message, which is already decoded."""
         return message
+
+    def lease(self, delivery_tag: str) -> Lease | None:
+        """Return the lease of a message that is not acked, if it is from a stored queue."""
+        held = self._unacked.get(delivery_tag)
+        return held if isinstance(held, Lease) else None
 
     def start(self, delivery_tag: str, *, ack: bool) -> bool:
         """Return whether the task of a reserved message may start; see the module `starts`.

@@ -34,6 +34,7 @@ class _Send(NamedTuple):
     is_continuation: bool = False
     #: Whether it is a continuation, or at least has the name of a callback that has no id.
     may_be_continuation: bool = False
+    is_retry: bool = False
 
 
 _current: Final[ContextVar[_Send | None]] = ContextVar("celery_send", default=None)
@@ -64,6 +65,12 @@ def is_continuation() -> bool:
 def may_be_continuation() -> bool:
     """Like `is_continuation`, but also true in doubt, as without `name_continuations`."""
     return _send().may_be_continuation
+
+
+def retried_request() -> Any:
+    """Return the request of the running task if this thread is sending its retry, or else None."""
+    send = _send()
+    return send.request if send.is_retry else None
 
 
 def for_errbacks(error: ChronosError) -> ChronosError:
@@ -131,22 +138,28 @@ def _before_send(sender: str, body: Any, headers: Mapping[str, Any], **_: object
     # This task waits for a chord's header, and then sends the body that it has as an argument.
     chord_body = _ids(arguments[1:2]) if sender == _CHORD_UNLOCK else set()
     successors = list(_successors(request))
+    is_retry = _is_retry(request, sender, fields)
     is_certain = (
         request.get("task") in _SENDERS
-        or _repeats(request, sender, fields)
+        or is_retry
+        or _is_replacement(request, fields)
         or request.id in chord_body | _ids(_links(following))
         or not _ids(successors).isdisjoint({fields.get("id"), *chord_body})
     )
     names = {task.get("task") for task in successors if not _ids(task)}
     is_possible = sender in names or (sender == _CHORD_UNLOCK and bool(names))
-    _current.set(_Send(request, is_certain, is_certain or is_possible))
+    _current.set(_Send(request, is_certain, is_certain or is_possible, is_retry))
 
 
-def _repeats(request: Any, name: str, fields: Mapping[str, Any]) -> bool:
-    """Tell whether a message is the retry or the replacement of a running task."""
+def _is_retry(request: Any, name: str, fields: Mapping[str, Any]) -> bool:
+    """Tell whether a message is the retry of a running task."""
+    is_same_task: bool = fields.get("id") == request.id or name == request.get("task")
+    return is_same_task and fields.get("retries") == request.retries + 1
+
+
+def _is_replacement(request: Any, fields: Mapping[str, Any]) -> bool:
+    """Tell whether a message is the replacement of a running task."""
     has_its_id: bool = fields.get("id") == request.id
-    if fields.get("retries") == request.retries + 1:
-        return has_its_id or bool(name == request.get("task"))
     nesting = fields.get("replaced_task_nesting")
     return has_its_id if nesting is None else bool(nesting > (request.replaced_task_nesting or 0))
 

@@ -25,6 +25,7 @@ from chronosdb.contrib.celery.internals import (
     intercept,
     slot_releaser,
 )
+from chronosdb.contrib.celery.stops import note_origin
 
 
 def check_starts() -> None:
@@ -37,6 +38,8 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
     message: Any = getattr(request, "message", None)
     if not getattr(message, "is_reserved", False):
         return
+    if request.task.acks_late and (lease := message.channel.lease(message.delivery_tag)):
+        note_origin(request, lease.feed.topic, lease.event)
     if not _is_put_off(sender, request):
         message.channel.allow_move(message.delivery_tag)
     pool = sender.pool
