@@ -263,7 +263,6 @@ async def test_a_priority_is_paused_with_its_queue(db, group, topic):
     assert await count_starts(db, topic, group) == 0
     assert (await db.group(topic, group)).controls.pause_reason == "the provider is down"
     assert (await db.story(topic, "a")).of(group).paused
-    assert (await db.resume_group(topic, group)).paused
     await db.resume_group("t", group)
     assert await count_starts(db, topic, group) == 1
 

@@ -15,7 +15,7 @@ from chronosdb.common.controls import RATES, check_controls
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.leaders import request_leaders
-from chronosdb.node.groups.priority_topics import queue_topic
+from chronosdb.node.groups.priority_topics import exemption, is_exemption, queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
@@ -59,16 +59,25 @@ def controls_of(info: GroupInfo) -> GroupControls:
 def in_force(info: GroupInfo, groups: Mapping[GroupKey, GroupInfo]) -> GroupInfo:
     """Return a group with the controls that apply to it.
 
-    A priority of a Celery or Django queue has the queue's pause and limits, unless it has its own.
+    A priority of a Celery or Django queue has the queue's pause and limits, unless it has its own,
+    or has been resumed during that pause.
     """
-    topic = queue_topic(info.topic, info.group)
-    if topic == info.topic or (queue := groups.get((topic, info.group))) is None:
+    reason = info.pause_reason
+    if is_exemption(reason):
+        info = replace(info, paused_ms=0, pause_reason="")
+    if (queue := _queue_of(info, groups)) is None:
         return info
-    if not info.paused_ms:
+    if not info.paused_ms and reason != exemption(queue):
         info = replace(info, paused_ms=queue.paused_ms, pause_reason=queue.pause_reason)
     names = _LIMITS | KEY_CONTROLS if info.mode == "fair" else _LIMITS
     limits = {name: value for name, value in queue.controls.items() if name in names}
     return replace(info, controls={**limits, **info.controls})
+
+
+def _queue_of(info: GroupInfo, groups: Mapping[GroupKey, GroupInfo]) -> GroupInfo | None:
+    """Return the group of the queue that a group is a priority of, if there is one."""
+    topic = queue_topic(info.topic, info.group)
+    return None if topic == info.topic else groups.get((topic, info.group))
 
 
 class ControlAdmin:
@@ -110,20 +119,32 @@ class ControlAdmin:
         if not (settings and known and known.mode == mode):
             request = f.BeginGroup(topic, group, mode, start)
             await self._broker.run_shielded(partial(self._begin, request))
-        controls = controls_of(self._broker.group(topic, group))
+        controls = controls_of(in_force(self._broker.group(topic, group), {}))
         if handler_rate not in {None, controls.handler_rate}:
             return await self.update(topic, group, settings, ())
         return controls
 
     async def pause(self, topic: str, group: str, reason: str = "") -> GroupControls:
         """Stop deliveries to a group. Raises Conflict for a Kafka group."""
+        if is_exemption(reason):
+            raise InvalidArgument(f"the reason {reason!r} is reserved: use other words")
         await self._catch_up("pausing a group")
+        await self._end_exemptions(topic, group)
         return await self._change(PauseGroup(topic, group, True, reason), f"paused: {reason!r}")
 
     async def resume(self, topic: str, group: str) -> GroupControls:
         """Continue deliveries to a group. Raises Conflict for a Kafka group."""
         await self._catch_up("resuming a group")
-        return await self._change(PauseGroup(topic, group, paused=False), "resumed")
+        info = self._broker.group(topic, group)
+        queue = _queue_of(info, self._broker.all_groups)
+        command = PauseGroup(topic, group, paused=False)
+        if queue is None or not queue.paused_ms:
+            controls = await self._change(command, "resumed")
+            await self._end_exemptions(topic, group)
+            return controls
+        if info.is_paused_by_restore:  # Only a plain resume can end a paused restore.
+            await self._change(command, "resumed")
+        return await self._change(PauseGroup(topic, group, True, exemption(queue)), "resumed")
 
     async def update(
         self, topic: str, group: str, settings: Mapping[str, float], reset: Sequence[str]
@@ -157,19 +178,29 @@ class ControlAdmin:
         command = UpdateGroup(topic, group, changes, tuple(sorted(set(reset))))
         return await self._change(command, f"updated: set {dict(settings)}, reset {command.reset}")
 
+    async def _end_exemptions(self, topic: str, group: str) -> None:
+        """Have a group and its priorities follow their queue's pause again."""
+        for (name, other), info in self._broker.all_groups.items():
+            is_covered = other == group and topic in {name, queue_topic(name, group)}
+            if is_covered and is_exemption(info.pause_reason):
+                await self._change(PauseGroup(name, group, paused=False), "paused with its queue")
+
     async def _catch_up(self, action: str) -> None:
         """Read the latest metadata, and check that the cluster's feature level suffices."""
         view = await self._metadata.read() if self._fanout.has_peers else self._metadata.view
         require_level(view, FeatureLevel.V2, action)
 
     async def _change(self, command: PauseGroup | UpdateGroup, what: str) -> GroupControls:
-        before = self._broker.group(command.topic, command.group)
+        before = self._in_force(command.topic, command.group)
         await self._broker.run_shielded(partial(self._metadata.change, command))
         await self._metadata.propagate()
-        after = self._broker.group(command.topic, command.group)
-        if controls_of(after) != controls_of(before):
+        after = self._in_force(command.topic, command.group)
+        if after != before:
             logger.info("group %s of topic %s was %s", command.group, command.topic, what)
-        return controls_of(in_force(after, self._broker.all_groups))
+        return after
+
+    def _in_force(self, topic: str, group: str) -> GroupControls:
+        return controls_of(in_force(self._broker.group(topic, group), self._broker.all_groups))
 
     async def _begin(self, request: f.BeginGroup) -> None:
         count = self._broker.topic(request.topic).partitions

@@ -21,6 +21,7 @@ from chronosdb.node.api.resources import (
     on_topic,
 )
 from chronosdb.node.controller.operations import Operations
+from chronosdb.node.groups.controls import in_force
 from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.raft import ResumeRestore
@@ -60,8 +61,10 @@ class ClusterOperations(BaseSession):
         )
         topics = []
         paused = defaultdict(list)
-        for (name, group), info in self._backend.metadata.view.groups.items():
-            if info.paused_ms and self._may(Action.DESCRIBE, Kind.GROUP, name, group):
+        all_groups = self._backend.metadata.view.groups
+        for (name, group), info in all_groups.items():
+            is_paused = in_force(info, all_groups).paused_ms
+            if is_paused and self._may(Action.DESCRIBE, Kind.GROUP, name, group):
                 paused[name].append(group)
         for one in timeline.topics:
             groups = [g for g in one.lag if self._may(Action.DESCRIBE, Kind.GROUP, one.name, g)]
