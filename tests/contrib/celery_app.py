@@ -11,7 +11,9 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 from celery import Celery, Task, chain, chord, group, shared_task
+from celery.concurrency import thread
 from celery.exceptions import Reject
+from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -81,6 +83,10 @@ def _job(task, label: str, *, wait: bool = False, retries: int = 0, pause: float
 
 early = shared_task(name="early", bind=True)(_job)
 late = shared_task(name="late", bind=True, acks_late=True)(_job)
+
+
+limited = shared_task(name="limited", bind=True, acks_late=True, rate_limit="100/s")(_job)
+scarce = shared_task(name="scarce", bind=True, acks_late=True, rate_limit="30/m")(_job)
 
 
 @shared_task(name="transactional", bind=True)
@@ -187,6 +193,43 @@ def fatal(task) -> str:
     return "second try"
 
 
+class OwnRequest(Request):
+    """A request class that reports its start to nobody."""
+
+    def __setattr__(self, name, value):
+        if name not in {"on_accepted", "execute_using_pool"}:
+            super().__setattr__(name, value)
+
+
+class OwnPool(thread.TaskPool):
+    """A pool that reports no start."""
+
+    def on_apply(self, *arguments, **options):
+        return super().on_apply(*arguments, **options | {"accept_callback": None})
+
+
+class Collected(Task):
+    """A task with a strategy of its own, which keeps its messages until the file "go" exists."""
+
+    def Strategy(self, _task, _app, consumer):  # noqa: N802 - Celery's name
+        held = []
+
+        def flush():
+            while held and Path("go").exists():
+                (message := held.pop()).ack()
+                note(message.payload[0][0])
+
+        def receive(message, *_):
+            held.append(message)
+            note("collected")
+
+        consumer.timer.call_repeatedly(0.05, flush)
+        return receive
+
+
+#: Tasks whose start the broker cannot check. A worker has them only if a test asks for that.
+UNUSUAL = {"strategy": {"base": Collected}, "request": {"Request": OwnRequest}}
+
 if settings := os.environ.get("TEST_CELERY"):
     settings = json.loads(settings)
     if settings.pop("neighbours", False):
@@ -195,4 +238,6 @@ if settings := os.environ.get("TEST_CELERY"):
         celery_neighbours.install()
         settings |= celery_neighbours.SETTINGS | {"task_cls": celery_neighbours.FlaskTask}
     app = make_app(directory=Path.cwd(), **settings)
+    if kind := settings.get("unusual"):
+        app.task(name="unusual", bind=True, acks_late=True, **UNUSUAL.get(kind, {}))(_job)
     app.set_default()

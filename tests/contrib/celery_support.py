@@ -41,6 +41,8 @@ class Site:
         self.directory = directory
         #: Where the next processes find another version of ChronosDB, if they are to use one.
         self.sources = ""
+        #: The class of the pool "custom".
+        self.custom_pool = "celery_app:OwnPool"
         self.app = make_app(url, directory, **settings)
         self._settings = json.dumps({"url": url, **settings})
         (directory / "runs").touch()
@@ -55,6 +57,7 @@ class Site:
             None, (str(Path(__file__).parent), self.sources, os.environ.get("PYTHONPATH"))
         )
         own = {"TEST_CELERY": self._settings, "PYTHONPATH": os.pathsep.join(path)}
+        own["CELERY_CUSTOM_WORKER_POOL"] = self.custom_pool
         return os.environ | own | {"C_FORCE_ROOT": "1", "PYTHONFAULTHANDLER": "1"}
 
     def labels(self) -> list[str]:

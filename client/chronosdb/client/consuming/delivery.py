@@ -273,12 +273,14 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         return self._settler.transact((self._slice,))
 
-    def allow_move(self) -> None:
+    def allow_move(self) -> bool:
         """Say that a reserved event waits only for a free slot. Thread-safe.
 
         It may then go to another member, like a buffered event, after which `start` returns False.
+        This call returns False if the lease has ended already.
         """
         self._chunk.movable.add(self._index)
+        return self._chunk.is_leased(self._index)
 
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`. Thread-safe."""

@@ -154,9 +154,9 @@ class SyncDelivery:
         """Commit the ack together with effects, in a `with` block; see `Delivery.transaction`."""
         return blocking_transaction(self._bridge, self._delivery.transaction())
 
-    def allow_move(self) -> None:
+    def allow_move(self) -> bool:
         """Let a reserved event go to another member until it starts; see `Delivery.allow_move`."""
-        self._delivery.allow_move()
+        return self._delivery.allow_move()
 
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`."""

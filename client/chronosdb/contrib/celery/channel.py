@@ -319,10 +319,11 @@ class Channel(StdChannel):
         self.connection.open_waker()
         broker = self.broker
         mailbox = broker.mailboxes.get(queue)
+        control = None
         if is_task_consumer(callback):
             from chronosdb.contrib.celery.starts import check_starts  # noqa: PLC0415 - needs Celery
 
-            check_starts()
+            control = None if no_ack else check_starts(callback)
             broker.notices = broker.notices or Notices(broker.send_notices)
             if mailbox is not None and broker.keep(mailbox):
                 mailbox = None
@@ -332,7 +333,8 @@ class Channel(StdChannel):
         delayed = (
             delayed_tasks(broker, queue) if mailbox is None and is_migration(callback) else None
         )
-        self._consumers[consumer_tag] = Consumer(queue, callback, no_ack, mailbox, place, delayed)
+        consumer = Consumer(queue, callback, no_ack, mailbox, place, delayed, control)
+        self._consumers[consumer_tag] = consumer
         if mailbox is not None:
             mailbox.attach(self._wake)
             return
@@ -352,11 +354,10 @@ class Channel(StdChannel):
         rank = queues.priorities(consumer.queue).rank
         base = self.broker.names.queue(consumer.queue)
         bands = [band for name, band in map(split_band, topics) if name == base]
-        reserves = is_task_consumer(consumer.callback) and not consumer.no_ack
         for band in sorted(bands, key=rank):
             if not self._leases.has_feed(self.broker.names.queue(consumer.queue, band), tag):
                 topic = queues.create(consumer.queue, band)
-                self._leases.subscribe(topic, tag, (rank(band), consumer.place), reserves=reserves)
+                self._leases.subscribe(topic, tag, (rank(band), consumer.place), consumer.control)
 
     def _catch_up(self) -> None:
         """Do the work that has accumulated since the last delivery.
@@ -440,11 +441,6 @@ class Channel(StdChannel):
         """Return the message, which is already decoded."""
         return message
 
-    def lease(self, delivery_tag: str) -> Lease | None:
-        """Return the lease of a message that is not acked, if it is from a stored queue."""
-        held = self._unacked.get(delivery_tag)
-        return held if isinstance(held, Lease) else None
-
     def start(self, delivery_tag: str, *, ack: bool) -> bool:
         """Return whether the task of a reserved message may start; see the module `starts`.
 
@@ -455,12 +451,6 @@ class Channel(StdChannel):
         if ack or not may_start:
             self._unacked.pop(delivery_tag, None)
         return may_start
-
-    def allow_move(self, delivery_tag: str) -> None:
-        """Let a reserved message go to another worker, while its task waits for the pool."""
-        if isinstance(lease := self._unacked.get(delivery_tag), Lease):
-            lease.is_movable = True
-            lease.event.allow_move()
 
     def start_acked(
         self, delivery_tag: str, then: Callable[[bool], None], began: Callable[[], bool]
@@ -527,8 +517,9 @@ class Channel(StdChannel):
     ) -> Message | None:
         """Turn a leased event into a kombu message.
 
-        Dead-letter it and return None if it is not one. With `skips_revoked`, keep a revoked task
-        and return None, because another broker's worker would run it.
+        Dead-letter it and return None if it is not one. Return None too if it may not start. With
+        `skips_revoked`, keep a revoked task and return None, because another broker's worker would
+        run it.
         """
         try:
             envelope = Envelope.decode(lease.event.payload)
@@ -537,6 +528,8 @@ class Channel(StdChannel):
             topic = lease.feed.topic
             log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
             self._leases.reject(lease, str(error))
+            return None
+        if not self._leases.hand_over(lease, envelope.headers.get("task")):
             return None
         times_ms = lease.event.published_ts, lease.event.schedule_ts + lease.event.lateness_ms
         envelope.revoked |= self.broker.revocations.is_noted(envelope, *times_ms)
@@ -548,7 +541,7 @@ class Channel(StdChannel):
         if no_ack:
             self.basic_ack(tag)
         message = self._message(envelope, tag, redelivered=lease.event.attempt > 1)
-        message.is_reserved = lease.feed.reserves  # type: ignore[attr-defined]
+        message.reservation = lease if lease.feed.reserves else None  # type: ignore[attr-defined]
         return message
 
     def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from kombu.message import Message
 
+from chronosdb.contrib.celery.leases import StartControl
 from chronosdb.contrib.celery.mailboxes import Mailbox
 from chronosdb.contrib.celery.migration import DelayedTask
 
@@ -23,3 +24,5 @@ class Consumer(NamedTuple):
     place: int
     #: Only for `celery migrate`: the queue's tasks that are not due.
     delayed: Iterator[DelayedTask] | None = None
+    #: Only for a Celery worker's tasks.
+    control: StartControl | None = None

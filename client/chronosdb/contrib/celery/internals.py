@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, Final
+from weakref import WeakSet
+
+from kombu.utils.imports import symbol_by_name
 
 _CONSUMER: Final = "celery.worker.consumer.consumer"
+_STRATEGY: Final = "celery.worker.strategy"
 _MIGRATE: Final = "celery.contrib.migrate"
 
 #: Each name, as "module:attribute", with the reason for which we use it.
 NAMES: Final = {
     f"{_CONSUMER}:Consumer.create_task_handler": "tells a worker's consumer of tasks from others",
+    f"{_CONSUMER}:Consumer._limit_move_to_pool": "passes on a task that has its token",
+    f"{_STRATEGY}:default": "is the only strategy whose tasks are certain to be checked",
     "celery.worker.worker:WorkController._process_task_sem": "tells that tasks wait for a slot",
     "celery.worker.worker:WorkController.semaphore": "frees the slot of a task that may not start",
     "celery.worker.request:Request.on_accepted": "is a thread's last step before a task",
@@ -32,8 +39,8 @@ NAMES: Final = {
 }
 
 
-#: The worker that this process has started last.
-_workers: Final[list[Any]] = []
+#: The workers of this process.
+_workers: Final[WeakSet[Any]] = WeakSet()
 
 
 def missing_names() -> list[str]:
@@ -55,7 +62,7 @@ def check_workers() -> None:
 
 
 def _on_worker_init(sender: Any, **_: object) -> None:
-    _workers[:] = [sender]
+    _workers.add(sender)
     if str(sender.app.conf.broker_read_url).lstrip("['(").startswith("chronos://") and (
         missing := missing_names()
     ):
@@ -67,12 +74,28 @@ def _on_worker_init(sender: Any, **_: object) -> None:
         )
 
 
-def pool_size() -> int | None:
-    """Return how many tasks this process's worker can run at once, if that is known."""
-    sizes = (
-        getattr(one, name, None) for one in _workers for name in ("max_concurrency", "concurrency")
+def worker_of(callback: object) -> Any:
+    """Return the worker that gets its tasks through a callback, or None if that is not known."""
+    owner = getattr(callback, "__self__", None)
+    for worker in _workers:
+        if (consumer := getattr(worker, "consumer", None)) and consumer.task_consumer is owner:
+            return worker
+    return None
+
+
+def pool_size(worker: Any) -> int:
+    """Return how many tasks a worker can run at once."""
+    return int(getattr(worker, "max_concurrency", None) or worker.concurrency)
+
+
+def runs_as_usual(consumer: Any, name: str) -> bool:
+    """Tell whether a worker runs a task with Celery's own strategy, request class and pool."""
+    request = symbol_by_name(consumer.app.tasks[name].Request)
+    return (
+        getattr(consumer.strategies.get(name), "__module__", None) == _STRATEGY
+        and request is resolve_name("celery.worker.request:Request")
+        and type(consumer.pool).__module__.startswith("celery.concurrency.")
     )
-    return next((size for size in sizes if isinstance(size, int) and size > 0), None)
 
 
 def is_task_consumer(callback: object) -> bool:
@@ -112,6 +135,22 @@ def intercept(request: Any, method: str, replacement: Callable[..., None]) -> No
         replacement(*arguments)
 
     setattr(request, method, once)
+
+
+def intercept_waiting(consumer: Any, replacement: Callable[..., None]) -> None:
+    """Have a worker call `replacement` for a task that has waited for its time or its token.
+
+    The arguments are the consumer, the function that passes a request on to the pool, and the request.
+    """
+    if getattr(consumer.on_task_request, "func", None) is not replacement:
+        consumer.on_task_request = partial(replacement, consumer, consumer.on_task_request)
+
+
+def return_token(consumer: Any, name: str) -> None:
+    """Give back the token that a task has just taken from its rate limit, if it has one."""
+    bucket = consumer.task_buckets.get(name)
+    if bucket is not None and bucket.expected_time(1):
+        bucket.can_consume(-1)
 
 
 def has_reached_child(request: Any, job: Any) -> bool:

@@ -7,12 +7,11 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.client import ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.budget import Allowance, most_credits, period_at
-from chronosdb.contrib.celery.internals import pool_size
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock, now_s
 from chronosdb.contrib.celery.topics import group_mode
@@ -33,11 +32,22 @@ _ACKS_KEPT: Final = 10_000
 Identity: TypeAlias = tuple[str, int, int, int]
 
 
+class StartControl(NamedTuple):
+    """Which tasks of a Celery worker are certain to be checked before they start; see `starts`."""
+
+    #: Their names. It includes None, for a message without a name, if those are all the tasks.
+    checked: frozenset[str | None]
+    #: The most messages that the worker can start soon, if that is known.
+    most_slots: int | None = None
+    #: Whether a running task keeps the worker from looking at its other messages.
+    blocks: bool = False
+
+
 class Feed:
     """A subscription to one topic, for the consumer with the given `tag`.
 
-    It is one of `feeds` that share a band's buffer; see `budget`. A consumer with `slots` reserves
-    its messages, and calls `Leases.start` before it works on one.
+    It is one of `feeds` that share a band's buffer; see `budget`. A consumer with a `control`
+    reserves its messages, and calls `Leases.start` before it works on one.
     """
 
     def __init__(
@@ -51,12 +61,14 @@ class Feed:
         feeds: int,
         wake: Callable[[], None],
         slots: int | None = None,
+        control: StartControl | None = None,
     ) -> None:
         self.topic = topic
         self.tag = tag
         self.rank = rank
         self.allowance = Allowance(db.topic(topic).partitions if tag else 1, prefetch, feeds)
-        self.reserves = slots is not None
+        self.control = control
+        self.reserves = control is not None
         #: Whether a poll may return events.
         self.ready = True
         self._wake = wake
@@ -108,6 +120,11 @@ class Lease:
     #: Whether it may go to another worker until then.
     is_movable: bool = False
 
+    def allow_move(self) -> bool:
+        """Let the message go to another worker until it starts. Return False if it has gone."""
+        self.is_movable = True
+        return self.event.allow_move()
+
 
 class Leases:
     """The messages of one channel, limited by its prefetch count.
@@ -150,17 +167,15 @@ class Leases:
         """Tell whether a consumer is subscribed to a topic."""
         return any((feed.topic, feed.tag) == (topic, tag) for feed in self._feeds)
 
-    def subscribe(self, topic: str, tag: str, rank: tuple[int, int], *, reserves: bool) -> None:
+    def subscribe(
+        self, topic: str, tag: str, rank: tuple[int, int], control: StartControl | None
+    ) -> None:
         """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
         # An urgent feed needs its next messages in the buffer already, or less urgent ones would
         # get ahead. A less urgent feed may be added at any time, so all feeds get double slots
         # except those already behind another.
         is_behind = any(feed.rank < rank for feed in self._feeds)
         slots = min(self._prefetch * (1 if is_behind else 2), most_credits(self._prefetch))
-        if (
-            size := pool_size()
-        ) is not None:  # More would only wait, in a worker that is not quick.
-            slots = min(slots, 2 * size)
         feed = Feed(
             self._db,
             topic,
@@ -169,7 +184,8 @@ class Leases:
             prefetch=self._prefetch,
             feeds=1 + sum(feed.rank[0] == rank[0] for feed in self._feeds),
             wake=self._wake,
-            slots=slots if reserves else None,
+            slots=None if control is None else min(slots, control.most_slots or slots),
+            control=control,
         )
         self._feeds.append(feed)
         self._review(self._feeds)
@@ -199,6 +215,8 @@ class Leases:
             for event in events:
                 if (lease := self._hold(feed, event)) is not None:
                     self._fetched.append(lease)
+                    if feed.control is not None and feed.control.blocks:
+                        lease.allow_move()
             if events:
                 self._note_taken(feed, len(events))
             self.flush()
@@ -214,6 +232,15 @@ class Leases:
         finally:
             feed.events.close()
             self.flush()
+
+    def hand_over(self, lease: Lease, task: object) -> bool:
+        """Return whether a message may be given to its consumer.
+
+        The receipt of a task that may not be checked later counts as its start.
+        """
+        control = lease.feed.control
+        name = task if isinstance(task, str) else None
+        return control is None or name in control.checked or self.start(lease, ack=False)
 
     def start(self, lease: Lease, *, ack: bool) -> bool:
         """Return whether a reserved message may start; see `Delivery.start`. Safe in any thread."""

@@ -6,6 +6,8 @@ without `acks_late` is also acked at that point, on condition that its lease sti
 never starts twice.
 
 Celery has no hook for that moment. So we wrap one method of each `Request`, until its first call.
+A strategy, request class or pool of the application's own may never call that method. The receipt of
+such a task therefore counts as its start, and nothing takes it back.
 """
 
 from __future__ import annotations
@@ -23,25 +25,40 @@ from chronosdb.contrib.celery.internals import (
     forget_request,
     has_reached_child,
     intercept,
+    intercept_waiting,
+    pool_size,
+    return_token,
+    runs_as_usual,
     slot_releaser,
+    worker_of,
 )
+from chronosdb.contrib.celery.leases import Lease, StartControl
 from chronosdb.contrib.celery.stops import note_origin
 
 
-def check_starts() -> None:
-    """Apply the check to all tasks that this process receives from now on."""
+def check_starts(callback: object) -> StartControl:
+    """Check the tasks of the worker that has this callback, and return for which that is certain."""
     signals.task_received.connect(_on_received, weak=False, dispatch_uid=__name__)
+    if (worker := worker_of(callback)) is None:
+        return StartControl(frozenset())
+    consumer = worker.consumer
+    intercept_waiting(consumer, _after_waiting)
+    blocks = isinstance(consumer.pool, solo.TaskPool)
+    checked = frozenset(name for name in consumer.app.tasks if runs_as_usual(consumer, name))
+    if len(checked) < len(consumer.app.tasks):
+        # The pool's size says nothing of how many tasks a strategy wants, as for a batch.
+        return StartControl(checked, blocks=blocks)
+    return StartControl(checked | {None}, 2 * pool_size(worker), blocks)
 
 
 def _on_received(sender: Any, request: Any, **_: Any) -> None:
     """Wrap the last method that this worker's pool calls on a request before its task runs."""
-    message: Any = getattr(request, "message", None)
-    if not getattr(message, "is_reserved", False):
+    if (lease := _reservation(request)) is None:
         return
-    if request.task.acks_late and (lease := message.channel.lease(message.delivery_tag)):
+    if request.task.acks_late:
         note_origin(request, lease.feed.topic, lease.event)
     if not _is_put_off(sender, request):
-        message.channel.allow_move(message.delivery_tag)
+        lease.allow_move()
     pool = sender.pool
     if pool.is_green or isinstance(pool, thread.TaskPool | solo.TaskPool):
         intercept(request, "on_accepted", partial(_accept, request, pool.is_green))
@@ -51,10 +68,24 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
         intercept(request, "execute_using_pool", partial(_execute_when_room, request))
 
 
+def _reservation(request: Any) -> Lease | None:
+    """Return the lease of a request's message, if this broker has reserved that for the worker."""
+    return getattr(getattr(request, "message", None), "reservation", None)
+
+
 def _is_put_off(consumer: Any, request: Any) -> bool:
-    """Tell whether a task waits for its time or its rate limit, as it would on any worker."""
+    """Tell whether a task may wait for its time or its rate limit, as it would on any worker."""
     is_early = request.eta is not None and request.eta.timestamp() > consumer.app.now().timestamp()
     return is_early or bool(request.task.rate_limit and not consumer.disable_rate_limits)
+
+
+def _after_waiting(consumer: Any, to_pool: Callable[[Any], None], request: Any) -> None:
+    """Let a task move, now that it has its time and its token, or drop it if it was taken back."""
+    lease = _reservation(request)
+    if lease is None or lease.allow_move() or _may_start(request, ack=False):
+        to_pool(request)
+    else:
+        return_token(consumer, request.name)
 
 
 def _accept(request: Any, is_green: bool, *arguments: Any) -> None:
