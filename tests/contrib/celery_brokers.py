@@ -98,6 +98,16 @@ class Rabbit:
                     self._end(number, signal.SIGKILL)
                 epmd.kill()
 
+    def environment(self, number: int = 0) -> dict[str, str]:
+        """Return the variables that identify one node, also to `rabbitmqctl`."""
+        return {
+            "HOME": str(self._directory),
+            "ERL_EPMD_ADDRESS": "127.0.0.1",
+            "ERL_EPMD_PORT": str(self._epmd_port),
+            "RABBITMQ_NODENAME": f"r{number}@localhost",
+            "RABBITMQ_CTL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
+        }
+
     def stop(self, *, kill: bool) -> None:
         self._end(0, signal.SIGKILL if kill else signal.SIGTERM)
 
@@ -120,11 +130,7 @@ class Rabbit:
             "cluster_formation.peer_discovery_backend = classic_config\n"
             "cluster_formation.classic_config.nodes.1 = r0@localhost\n"
         )
-        environment = {
-            "HOME": str(self._directory),
-            "ERL_EPMD_ADDRESS": "127.0.0.1",
-            "ERL_EPMD_PORT": str(self._epmd_port),
-            "RABBITMQ_NODENAME": f"r{number}@localhost",
+        environment = self.environment(number) | {
             "RABBITMQ_DIST_PORT": str(free_port()),
             "RABBITMQ_CONFIG_FILE": str(home / "rabbitmq.conf"),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(home / "plugins"),

@@ -24,7 +24,7 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import is_migration, is_task_consumer, mark_revoked
 from chronosdb.contrib.celery.leases import Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
-from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks
+from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks, restore_route
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.runtime import new_id, now_s
@@ -291,6 +291,7 @@ class Channel(StdChannel):
         envelope.routing_key = routing_key or ""
         try:
             check_retry(self.broker.db, envelope)
+            restore_route(self.broker, envelope)
             self.broker.publish(envelope, send_id, mandatory=mandatory)
         except ChronosError as error:
             if error.retryable or not may_be_continuation():

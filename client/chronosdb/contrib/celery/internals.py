@@ -7,7 +7,7 @@ inside its functions, because kombu works without it and producers do not load t
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from importlib import import_module
 from pkgutil import resolve_name
@@ -19,6 +19,7 @@ from kombu.utils.imports import symbol_by_name
 _CONSUMER: Final = "celery.worker.consumer.consumer"
 _STRATEGY: Final = "celery.worker.strategy"
 _MIGRATE: Final = "celery.contrib.migrate"
+_MIGRATE_COMMAND: Final = "celery.bin.migrate"
 
 #: Each name, as "module:attribute", with the reason for which we use it.
 NAMES: Final = {
@@ -108,17 +109,34 @@ def is_migration(callback: object) -> bool:
     """Tell whether a callback is that of the kombu consumer through which `celery migrate` reads.
 
     Of the module's tools, only that command declares the queues on another broker.
+
+    Raises:
+        RuntimeError: Celery has changed, so that a migration would leave the delayed tasks behind.
     """
     callbacks = getattr(getattr(callback, "__self__", None), "callbacks", None) or ()
-    inner = [cell.cell_contents for one in callbacks for cell in _closure(one)]
-    owners = (getattr(one, "__self__", None) for one in (*callbacks, *inner))
-    return any(type(one).__module__ == _MIGRATE and one.on_declare_queue for one in owners if one)
+    owners = [getattr(one, "__self__", None) for one in callbacks]
+    if readers := [one for one in owners if type(one).__module__ == _MIGRATE]:
+        if all(hasattr(one, "on_declare_queue") for one in readers):
+            return any(one.on_declare_queue for one in readers)
+    elif not _may_be_migration(callbacks):
+        return False
+    raise RuntimeError(
+        f"ChronosDB does not recognize this migration of Celery {import_module('celery').__version__},"
+        " which would leave the delayed tasks behind. Nothing was moved."
+        " Upgrade ChronosDB's client, or install an earlier Celery."
+    )
 
 
-def _closure(callback: object) -> tuple[Any, ...]:
-    """Return the cells of the wrapper with which `celery migrate --tasks` filters a callback."""
-    is_wrapper = getattr(callback, "__module__", None) == _MIGRATE
-    return (is_wrapper and getattr(callback, "__closure__", None)) or ()
+def _may_be_migration(callbacks: Sequence[object]) -> bool:
+    """Tell whether this is the command `celery migrate`, or any callback is from its module."""
+    # Celery can filter by name only with task protocol 1, whose delayed tasks are due at once here.
+    is_filtered = any(getattr(one, "__name__", "") == "filtered" for one in callbacks)
+    if is_filtered or _MIGRATE not in sys.modules:
+        return False
+    context = import_module("click").get_current_context(silent=True)
+    command = None if context is None else context.command.callback
+    functions = [command, *(getattr(one, "func", one) for one in callbacks)]
+    return any(getattr(one, "__module__", "") in {_MIGRATE, _MIGRATE_COMMAND} for one in functions)
 
 
 def slot_releaser(worker: Any) -> Callable[[], None] | None:

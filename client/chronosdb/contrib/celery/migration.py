@@ -1,11 +1,14 @@
-"""Lets `celery migrate` take the tasks that are not due yet, as it does from other brokers."""
+"""Lets `celery migrate` move delayed tasks: ours that are not due yet, and those of RabbitMQ."""
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
+
+from kombu.exceptions import ChannelError
 
 from chronosdb.client import NotFound, StoredEvent
 from chronosdb.client.sync import SyncClient
@@ -15,6 +18,11 @@ from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.task_identity import split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
+
+#: With quorum queues, a delayed task has come through this exchange, which may have a prefix. Its
+#: routing key then begins with the 28 bits of its delay, or several times so for a retry.
+_DELAY_EXCHANGE: Final = "celery_delayed_delivery"
+_DELAY_BITS: Final = re.compile(r"(?:(?:[01]\.){28})+")
 
 
 class DelayedTask(NamedTuple):
@@ -52,6 +60,24 @@ def delayed_tasks(broker: Broker, queue: str) -> Iterator[DelayedTask]:
             if not (envelope.revoked or is_noted):
                 envelope.set_eta(event.schedule_ts)
                 yield DelayedTask(broker.db, topic, event, envelope)
+
+
+def restore_route(broker: Broker, envelope: Envelope) -> None:
+    """Give a task that RabbitMQ has delayed the exchange and the routing key of its queue."""
+    if not envelope.exchange.endswith(_DELAY_EXCHANGE):
+        return
+    if (bits := _DELAY_BITS.match(envelope.routing_key)) is None:
+        return
+    key = envelope.routing_key[bits.end() :]
+    bindings = [one for one in broker.bindings.of(None) if broker.queues.is_declared(one.queue)]
+    exchanges = {one.exchange for one in bindings if one.exchange and one.matches(key)}
+    if len(exchanges) != 1:
+        raise ChannelError(
+            f"delayed task {envelope.task_id} has the routing key {key!r}, which matches the queues"
+            f" of {len(exchanges)} exchanges, so it was not moved; name one queue at a time in --queues"
+        )
+    [envelope.exchange] = exchanges
+    envelope.routing_key = key
 
 
 def _warn_if_paused(db: SyncClient, topic: str) -> None:
