@@ -1,6 +1,8 @@
 """What the Celery integration uses beyond Celery's documented interface."""
 
 import re
+import subprocess
+import sys
 
 import pytest
 from billiard.pool import ApplyResult
@@ -17,10 +19,26 @@ def test_the_installed_celery_has_every_name():
 
 
 def test_a_worker_says_which_name_its_celery_lacks(monkeypatch):
+    # Building a pool sets this flag for the whole process, which would fail later tests.
+    monkeypatch.setattr("celery._state._task_join_will_block", False)
     monkeypatch.delattr(ApplyResult, "_write_to")
     app = Celery(broker="chronos://127.0.0.1:1", set_as_current=False)
     with pytest.raises(SystemExit, match=r"lacks:\n  billiard.pool:ApplyResult._write_to, which"):
         app.WorkController(pool_cls="solo")
+
+
+def test_a_pool_can_replace_the_tracer_before_the_check_imports_its_user():
+    program = """if True:
+        import sys, celery, celery.concurrency.solo
+
+        class Pool(celery.concurrency.solo.TaskPool):
+            def __init__(self, *arguments, **options):
+                assert "celery.worker.consumer.consumer" not in sys.modules
+                super().__init__(*arguments, **options)
+
+        celery.Celery(broker="chronos://127.0.0.1:1").WorkController(pool_cls=Pool)
+    """
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 def test_no_integration_inspects_a_frame():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from pkgutil import resolve_name
 from typing import Any, Final
@@ -64,11 +64,25 @@ def check_workers() -> None:
 
 def _on_worker_init(sender: Any, **_: object) -> None:
     _workers.add(sender)
-    if str(sender.app.conf.broker_read_url).lstrip("['(").startswith("chronos://") and (
-        missing := missing_names()
-    ):
+    if str(sender.app.conf.broker_read_url).lstrip("['(").startswith("chronos://"):
+        sender.app.steps["worker"].add(_checking_step())
+
+
+@cache
+def _checking_step() -> type:
+    """Return a worker's step that checks `NAMES` once the pool exists.
+
+    The check imports Celery's consumer, which then keeps the tracer that it finds. An asyncio pool
+    must have replaced that first, or its tasks would succeed without running.
+    """
+    members = {"requires": ("celery.worker.components:Pool",), "create": _require_names}
+    base = import_module("celery.bootsteps").Step
+    return type("ChronosDBNames", (base,), {"__module__": __name__, **members})
+
+
+def _require_names(*_: object) -> None:
+    if missing := missing_names():
         reasons = "".join(f"\n  {name}, which {NAMES[name]}" for name in missing)
-        # Celery would only log any other exception, and go on.
         raise SystemExit(
             f"The ChronosDB broker cannot run on Celery {import_module('celery').__version__},"
             f" which lacks:{reasons}\nUpgrade ChronosDB's client, or install an earlier Celery."
