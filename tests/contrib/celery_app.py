@@ -240,4 +240,8 @@ if settings := os.environ.get("TEST_CELERY"):
     app = make_app(directory=Path.cwd(), **settings)
     if kind := settings.get("unusual"):
         app.task(name="unusual", bind=True, acks_late=True, **UNUSUAL.get(kind, {}))(_job)
+    if library := settings.get("library"):
+        import celery_libraries
+
+        send = celery_libraries.install(app, library, note)
     app.set_default()

@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
+from chronosdb.client.sync import connect
 from tests.contrib.celery_support import close_clients, until
 from tests.process.cluster_nodes import FOUNDERS, Cluster
 from tests.process.harness import free_port
@@ -51,6 +53,12 @@ class Chronos:
 
     def start(self) -> None:
         trio.from_thread.run(self.nodes.start, self._stopped)
+
+    def pause(self, seconds: float) -> None:
+        with connect(self.nodes.servers) as db:
+            db.pause_group("celery", "celery")
+            time.sleep(seconds)
+            db.resume_group("celery", "celery")
 
     def is_level(self) -> bool:
         return trio.from_thread.run(lambda: self.nodes.level("celery", lagging=True))
@@ -150,17 +158,48 @@ class Rabbit:
         until(lambda: _listens(self._ports[number]), timeout_s=180)
 
 
+class Redis:
+    """A Redis server. It saves its data only when it is stopped in an orderly way."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._port = free_port()
+        self.url = f"redis://127.0.0.1:{self._port}/0"
+
+    @contextmanager
+    def running(self) -> Iterator[Redis]:
+        try:
+            self.start()
+            yield self
+        finally:
+            self.stop(kill=True)
+
+    def pause(self, seconds: float) -> None:
+        """Answer no client for a while, because Redis cannot pause a queue."""
+        self._call("client", "pause", str(round(1000 * seconds)))
+        self._call("ping")
+
+    def stop(self, *, kill: bool) -> None:
+        if kill:
+            self._process.kill()
+        else:
+            self._call("shutdown", "save")
+        self._process.wait()
+
+    def start(self) -> None:
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port), "--save", ""]
+        self._process = subprocess.Popen(command, cwd=self._directory, stdout=subprocess.DEVNULL)
+        until(lambda: _listens(self._port))
+
+    def _call(self, *words: str) -> None:
+        subprocess.run(["redis-cli", "-u", self.url, *words], check=True, stdout=subprocess.DEVNULL)
+
+
 @contextmanager
 def redis_server(directory: Path) -> Iterator[str]:
     """Run Redis, and yield its URL."""
-    port = free_port()
-    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
-    with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as server:
-        try:
-            until(lambda: _listens(port))
-            yield f"redis://127.0.0.1:{port}/0"
-        finally:
-            server.kill()
+    with Redis(directory).running() as server:
+        yield server.url
 
 
 def _listens(port: int) -> bool:
