@@ -383,6 +383,21 @@ def test_a_migration_that_celery_has_changed_fails(server, name, tmp_path, monke
         migrate_tasks(source, target, app=new.app, ack_messages=True)
 
 
+@pytest.mark.soak
+def test_the_command_fails_if_nothing_else_tells_of_a_migration(server, name, tmp_path):
+    program = """if True:
+        import kombu, celery.bin.celery
+        register = kombu.Consumer.register_callback
+        kombu.Consumer.register_callback = lambda self, one: register(self, lambda *a: one(*a))
+        celery.bin.celery.main()
+    """
+    (tmp_path / "changed.py").write_text(program)
+    with sites("memory://", f"chronos://{server}/{name}", tmp_path) as (*_, environment):
+        command = MOVE_OUT.replace("celery", "python changed.py", 1)
+        output = run(command, environment, tmp_path, fails=True)
+    assert "would leave the delayed tasks behind" in output
+
+
 @pytest.mark.long
 @needs_redis
 def test_moving_out_warns_of_the_due_tasks_of_a_paused_queue(leaving, name, tmp_path):

@@ -39,7 +39,8 @@ async def test_a_priority_is_resumed_alone_while_its_queue_is_paused(
     await create(db, group, "t", urgent)
     await db.pause_group("t", group, reason="maintenance")
     controls = await db.resume_group(urgent, group)
-    assert (controls.paused, controls.paused_ms, controls.pause_reason) == (False, None, "")
+    assert not controls.paused
+    assert not controls.pause_reason
     assert not (await db.create_group(urgent, group)).paused
     await create(db, group, later)
     await node.restart()

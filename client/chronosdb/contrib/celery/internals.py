@@ -128,7 +128,7 @@ def is_migration(callback: object) -> bool:
         RuntimeError: Celery has changed, so that a migration would leave the delayed tasks behind.
     """
     callbacks = getattr(getattr(callback, "__self__", None), "callbacks", None) or ()
-    owners = [getattr(one, "__self__", None) for one in callbacks]
+    owners: list[Any] = [getattr(one, "__self__", None) for one in callbacks]
     if readers := [one for one in owners if type(one).__module__ == _MIGRATE]:
         if all(hasattr(one, "on_declare_queue") for one in readers):
             return any(one.on_declare_queue for one in readers)
