@@ -184,6 +184,18 @@ async def test_a_paused_restore_delivers_nothing_until_it_is_resumed(clock):
         assert await received(db) == ["a"]
 
 
+async def test_a_paused_restore_pauses_a_priority_that_was_resumed_before_its_queue(clock):
+    async with source(clock, 1) as (node, db, vault):
+        await db.create_topic("t__p3")
+        for topic in "t", "t__p3":
+            await db.create_group(topic, "celery", mode="shared")
+        await db.pause_group("t", "celery")
+        await db.resume_group("t__p3", "celery")
+        await vault.create(db)
+        await restore(node, vault, paused=True)
+        assert (await db.group("t__p3", "celery")).controls.paused
+
+
 async def test_a_client_warns_of_another_instance_but_not_of_a_restart(clock, caplog):
     async with source(clock, 1, cluster_name="shop") as (node, db, _):
         await node.restart()

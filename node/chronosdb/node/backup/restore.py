@@ -28,6 +28,7 @@ from chronosdb.node.datadir.identity import Identity, pin_level
 from chronosdb.node.datadir.markers import RESTORING
 from chronosdb.node.datadir.worker_config import config_of
 from chronosdb.node.datadir.worker_directories import remove_entries
+from chronosdb.node.groups.priority_topics import is_exemption
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import (
@@ -136,7 +137,8 @@ def _paused(view: ClusterView, manifest: Manifest) -> ClusterView:
     paused = {
         key: replace(group, paused_ms=manifest.created_ms, pause_reason=reason)
         for key, group in view.groups.items()
-        if not group.paused_ms and group.mode != "kafka" and group.group != REDRIVE_GROUP
+        if not group.paused_ms or is_exemption(group.pause_reason)
+        if group.mode != "kafka" and group.group != REDRIVE_GROUP
     }
     groups = SortedMap({**view.groups, **paused}.items())
     return replace(view, groups=groups, settings={**view.settings, RESTORE_PAUSED_SETTING: 1})
