@@ -61,6 +61,9 @@ def bind(function: Callable[..., object], name: str) -> Source:
         )
     if positional == [_event] and not named:
         return lambda event, _db: function(event)
+    if len(positional) == 1 and not named:
+        [only] = positional
+        return lambda event, db: function(only(event, db))
     return lambda event, db: function(
         *[source(event, db) for source in positional],
         **{key: source(event, db) for key, source in named.items()},
