@@ -5,7 +5,6 @@ A body is an async context manager that yields two functions. The first does the
 """
 
 import asyncio
-import gc
 import sys
 import threading
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -247,14 +246,10 @@ async def async_generators():
             yield
 
     async def work(call):
-        left = rows(dropped)
-        await anext(left)
         async with aclosing(rows(closed)) as own:
             async for _ in own:
-                await call.block(forever)
+                # No variable holds this one, so its end does not wait for a garbage collection.
+                async for _ in rows(dropped):
+                    await call.block(forever)
 
-    async def is_free():
-        gc.collect()  # On uvloop, a plain task also leaves its frames in a cycle.
-        return closed.is_free and dropped.is_free
-
-    yield work, is_free
+    yield work, all_free(closed, dropped)

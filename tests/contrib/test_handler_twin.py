@@ -1,7 +1,6 @@
 """However a handler ends, it leaves behind what the same code leaves as a plain asyncio task (I37)."""
 
 import asyncio
-import logging
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -163,9 +162,7 @@ def redis_url(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.long)])
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body.__name__)
-def test_a_handler_leaves_what_a_plain_task_leaves(server, request, caplog, body, loop):
-    # A captured record would keep the traceback of a call, and so its variables.
-    caplog.set_level(logging.CRITICAL, "chronosdb.worker")
+def test_a_handler_leaves_what_a_plain_task_leaves(server, request, body, loop):
     if needs := BODIES[body]:
         body = partial(body, request.getfixturevalue(needs))
 
