@@ -1,0 +1,96 @@
+"""Compares the waits of a workload on real nodes with those in the ideal queue."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import replace
+from itertools import count
+from random import Random
+from statistics import fmean
+from typing import NamedTuple
+
+from tests.ideal.model import run_ideal
+from tests.ideal.real import run_real
+from tests.ideal.workloads import LONGEST_S, draw
+
+#: A figure may be this many times the ideal queue's, plus this many seconds.
+TOLERANCES = {"mean": (1.2, 0.1), "p99": (1.5, 1.0), "total": (1.1, 1.0)}
+
+
+class Figure(NamedTuple):
+    """The mean or p99 wait of one priority, or the total time until all events have started."""
+
+    name: str
+    priority: int | None
+    real_s: float
+    ideal_s: float
+
+    @property
+    def share(self):
+        """The real time as a part of what is allowed. Above 1, the workload fails."""
+        factor, slack_s = TOLERANCES[self.name]
+        return self.real_s / (factor * self.ideal_s + slack_s)
+
+    def __str__(self):
+        what = self.name if self.priority is None else f"{self.name} of priority {self.priority}"
+        return f"{what} is {self.real_s:.3f} s, and ideally {self.ideal_s:.3f} s"
+
+
+def workload_of(seed):
+    """Return a seed's workload. It is drawn again if it is too long, or chance would decide."""
+    rng = Random(seed)
+    return next(one for _ in count() if _is_usable(one := draw(rng), rng))
+
+
+def compare(workload):
+    """Run a workload on both queues. An event that never starts counts as starting very late."""
+    limit_s = 60 + 5 * max(map(max, run_ideal(workload, _spread(workload))))
+    starts_s, owners = run_real(workload, limit_s)
+    starts_s = [[limit_s if at_s is None else at_s for at_s in own] for own in starts_s]
+    owners = [[workload.workers - 1 if one is None else one for one in own] for own in owners]
+    return _figures(workload, starts_s, run_ideal(workload, owners))
+
+
+def _is_usable(workload, rng):
+    """Tell whether the ideal queue passes against itself, with room, if jobs vary by 2 %."""
+    owners = _spread(workload)
+    ideal_s = run_ideal(workload, owners)
+    if max(map(max, ideal_s)) > 2 * LONGEST_S[workload.nodes]:
+        return False
+    for _ in range(6):
+        topics = [
+            replace(topic, lengths_s=[one * rng.uniform(0.98, 1.02) for one in topic.lengths_s])
+            for topic in workload.topics
+        ]
+        other_s = run_ideal(replace(workload, topics=topics), owners)
+        if any(figure.share > 0.95 for figure in _figures(workload, other_s, ideal_s)):
+            return False
+    return True
+
+
+def _spread(workload):
+    """Return a worker for each event, as an ordered group might assign them."""
+    return [
+        [
+            topic.first_worker + n % topic.partitions % (workload.workers - topic.first_worker)
+            for n in range(len(topic.events))
+        ]
+        for topic in workload.topics
+    ]
+
+
+def _figures(workload, real_s, ideal_s):
+    real, ideal = _measures(workload, real_s), _measures(workload, ideal_s)
+    return [Figure(*what, real[what], ideal[what]) for what in real]
+
+
+def _measures(workload, starts_s):
+    waits_s = defaultdict(list)
+    for topic, own in zip(workload.topics, starts_s, strict=True):
+        pairs = zip(own, topic.events, strict=True)
+        waits_s[topic.priority] += [at_s - event.due_s for at_s, event in pairs]
+    measures = {("total", None): max(map(max, starts_s))}
+    for priority, own in waits_s.items():
+        measures["mean", priority] = fmean(own)
+        measures["p99", priority] = sorted(own)[len(own) * 99 // 100]
+    return measures
