@@ -3,6 +3,9 @@
 These events are hidden here, so the group's queue knows nothing of them. Their leases are resumed,
 renewed and ended like any other. What follows from an end, such as a retry or a dead letter, is left
 to the partition that has the event; see `views/loans.py`.
+
+`Borrowed` has the queue's methods for leases, and passes each call on to the queue. While there are
+loans, `Group.leases` returns it in the queue's place, so callers need not know whose event they have.
 """
 
 from __future__ import annotations
@@ -17,8 +20,9 @@ from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, LoanEnd
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.sched import Lease, LeaseTable, Stage
+from chronosdb.sched import Failure, GroupQueue, Lease, LeaseTable, Stage
 from chronosdb.sched.lease import Piece
+from chronosdb.sched.visible import ALL_VISIBLE
 from chronosdb.wire.errors import ChronosError
 
 _RETRY_MS: Final = 100
@@ -29,14 +33,17 @@ _RECORD_ENDS: Final = 1024
 class Borrowed:
     """The borrowed events of one group."""
 
-    def __init__(self, host: Host, name: str, saved: GroupState) -> None:
+    visible: Final = ALL_VISIBLE
+
+    def __init__(self, host: Host, name: str, saved: GroupState, queue: GroupQueue) -> None:
         assert saved.loans is not None
         self._host = host
         self._name = name
         self._saved = saved
+        self._queue = queue
         #: The events that are leased, or whose workers may still report them.
         self.positions = saved.loans.borrowed.copy()
-        self.leases = LeaseTable()
+        self.table = queue.borrowed = LeaseTable()
         #: Why events have failed. An erasure would not find these texts in this log.
         self.causes: dict[int, Cause] = {}
         #: The ends that wait to be logged, and the callbacks that wait for that.
@@ -50,7 +57,7 @@ class Borrowed:
     @property
     def is_unreported(self) -> bool:
         """Whether some events wait for their workers to resume them."""
-        return self.positions.count > self.leases.count
+        return self.positions.count > self.table.count
 
     def close(self) -> None:
         """Leave the loans to the next leader."""
@@ -58,16 +65,25 @@ class Borrowed:
         self._host.agenda.cancel(self._write)
         self._write()
 
+    def leases(self, start: int, stop: int) -> list[Piece]:
+        """Return the leases on the events in `[start, stop)`."""
+        return self._queue.leases(start, stop) + self.table.overlaps(start, stop)
+
+    def is_open(self, start: int, stop: int) -> bool:
+        """Tell whether none of the events in `[start, stop)` is acked or settled."""
+        return all(self._queue.is_open(*own) for own in self.positions.gaps(start, stop))
+
     def resume(
         self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
     ) -> None:
-        """Restore a reported lease, as `GroupQueue.resume` does."""
+        """Restore a reported lease."""
+        self._queue.resume(start, stop, lease, replaces)
         for run in self.positions.overlaps(start, stop):
-            for first, last, held in self.leases.overlaps(*run):
+            for first, last, held in self.table.overlaps(*run):
                 if replaces(held):
-                    self.leases.settle(first, last)
+                    self.table.settle(first, last)
             for first, last in self._unleased(*run):
-                self.leases.grant(first, last, lease)
+                self.table.grant(first, last, lease)
 
     def end_unreported(self) -> None:
         """Give back the events that no worker has reported, as the end of a grace period does."""
@@ -79,7 +95,7 @@ class Borrowed:
         """End the loans and the leases of settled events, and return those that were borrowed."""
         ended = [part for run in runs for part in self.positions.remove(*run)]
         for run in ended:
-            self.leases.settle(*run)
+            self.table.settle(*run)
         return ended
 
     def settle(self, runs: Iterable[Run], how: LoanEnding, outcome: Outcome) -> Outcome:
@@ -101,36 +117,49 @@ class Borrowed:
         return committed
 
     def extend(
-        self, member: int, runs: Iterable[Run], attempt: int, deadline_ms: int, *, started: bool
+        self, start: int, stop: int, member: int, attempt: int, deadline_ms: int, *, started: bool
     ) -> int:
         """Postpone the deadline of a member's leases, and return how many it holds."""
-        return sum(
-            self.leases.extend(*run, member, attempt, deadline_ms, started=started) for run in runs
-        )
+        lease = start, stop, member, attempt, deadline_ms
+        return sum(one.extend(*lease, started=started) for one in (self._queue, self.table))
 
     def fail(self, member: Member, end: LoanEnd, cause: Cause, outcome: Outcome) -> bool:
         """Apply the nack of one event, and return whether `member` held its lease."""
-        if not self.leases.revoke(end.start, end.stop, member.id, end.attempt):
+        if not self.table.revoke(end.start, end.stop, member.id, end.attempt):
             return False
         worker = member.holder(self._host.partition, end.start)
         self.causes[end.start] = cause._replace(member=None, worker=worker)
         self._end(end, outcome)
         return True
 
-    def requeue(self, member: int, run: Run, attempt: int, how: LoanEnding | None) -> None:
-        """End leases at their member's request. Without `how`, their stage decides."""
-        for piece in self.leases.revoke(*run, member, attempt):
-            self._end_lease(piece, how or _given_up(piece))
+    def requeue(self, *lease: int, now_ms: int, counts_attempt: bool | None) -> None:
+        """End a (start, stop, member, attempt) lease without a failure."""
+        for piece in self.table.revoke(*lease):
+            self._give_up(piece, counts_attempt)
+        self._queue.requeue(*lease, now_ms=now_ms, counts_attempt=counts_attempt)
 
-    def release(self, member: int, *, has_crashed: bool) -> None:
+    def abort(self, *lease: int, now_ms: int, unit: float) -> list[Failure]:
+        """End such a lease because its consumer has crashed."""
+        for piece in self.table.revoke(*lease):
+            self._end_lease(piece, "crashed")
+        return self._queue.abort(*lease, now_ms=now_ms, unit=unit)
+
+    def release(self, member: int, now_ms: int) -> None:
         """End the leases of a member that has left."""
-        for piece in self.leases.release(member):
-            self._end_lease(piece, "crashed" if has_crashed else _given_up(piece))
+        for piece in self.table.release(member):
+            self._give_up(piece, None)
+        self._queue.release(member, now_ms)
+
+    def crash(self, member: int, now_ms: int, unit: float) -> list[Failure]:
+        """End the leases of a member that has crashed."""
+        for piece in self.table.release(member):
+            self._end_lease(piece, "crashed")
+        return self._queue.crash(member, now_ms, unit)
 
     def expire(self, present: Collection[int], is_lost: Callable[[int], bool]) -> None:
         """End the overdue leases by the rules of `GroupQueue.expire`, and wait for the next."""
         now_ms = self._host.clock.monotonic_ms()
-        for piece in self.leases.expired(now_ms):
+        for piece in self.table.expired(now_ms):
             start, stop, lease = piece
             if is_lost(lease.member) or lease.stage is not Stage.STARTED:
                 self._end_lease(piece, "crashed")
@@ -139,13 +168,17 @@ class Borrowed:
             else:
                 self.causes |= dict.fromkeys(range(start, stop), TIMED_OUT)
                 self._end_lease(piece, "failed")
-        if (deadline_ms := self.leases.next_deadline_ms()) is not None:
+        if (deadline_ms := self.table.next_deadline_ms()) is not None:
             self._host.agenda.after(deadline_ms - now_ms, self._host.wake)
 
     def _unleased(self, start: int, stop: int) -> list[Run]:
-        edges = [edge for piece in self.leases.overlaps(start, stop) for edge in piece[:2]]
+        edges = [edge for piece in self.table.overlaps(start, stop) for edge in piece[:2]]
         gaps = zip([start, *edges[1::2]], [*edges[::2], stop], strict=True)
         return [(first, last) for first, last in gaps if first < last]
+
+    def _give_up(self, piece: Piece, counts: bool | None) -> None:
+        counts = piece[2].stage is not Stage.BUFFERED if counts is None else counts
+        self._end_lease(piece, "interrupted" if counts else "unstarted")
 
     def _end_lease(self, piece: Piece, how: LoanEnding) -> None:
         start, stop, lease = piece
@@ -178,7 +211,3 @@ class Borrowed:
             self._host.committer.submit(proposals.loans(self._saved, change, written))
         except ChronosError as error:
             written(error)
-
-
-def _given_up(piece: Piece) -> LoanEnding:
-    return "unstarted" if piece[2].stage is Stage.BUFFERED else "interrupted"

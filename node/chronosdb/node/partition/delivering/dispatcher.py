@@ -284,8 +284,7 @@ class Dispatcher:
         saved = group.saved
         loans = saved.loans
         if loans is not None and loans.parent == self._partition and loans.borrowed:
-            group.borrowed = Borrowed(group.host, group.name, saved)
-            group.queue.borrowed = group.borrowed.leases
+            group.borrowed = Borrowed(group.host, group.name, saved, group.queue)
         if group.is_recovered and saved.roster is not None:
             group.grace.begin(saved.roster, self._recovered_end)
         if loans is not None:

@@ -84,6 +84,8 @@ class _Group(Protocol):
     limiter: KeyLimiter | None
     borrowed: Borrowed | None
 
+    @property
+    def leases(self) -> GroupQueue | Borrowed: ...
     def ack(self, runs: Sequence[Run], outcome: Outcome, *, member: int) -> None: ...
     def release(self, member: Member, *, orderly: bool) -> None: ...
     def resumed(self, member: Member) -> None: ...
@@ -251,9 +253,7 @@ class Grace:
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:
-                self._queue.resume(start, min(stop, fired), lease, replaces)
-                if self._group.borrowed:
-                    self._group.borrowed.resume(start, stop, lease, replaces)
+                self._group.leases.resume(start, min(stop, fired), lease, replaces)
         self._group.resumed(member)
         self.review()
 
@@ -325,7 +325,7 @@ class Grace:
         runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
         is_awaiting = bool(self._queue.withheld)
         if borrowed := self._group.borrowed:
-            pieces += borrowed.leases.following(0, RECORD_ROWS + 1)
+            pieces += borrowed.table.following(0, RECORD_ROWS + 1)
             is_awaiting |= borrowed.is_unreported
         holders = self._awaited.copy() if is_awaiting else set()
         pulled = RunSet()

@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import starmap
 from typing import Final, TypeAlias
 
 from chronosdb.node.partition.delivering import isolation
@@ -46,7 +45,6 @@ from chronosdb.sched import (
     Stage,
     Suspicion,
 )
-from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
@@ -67,8 +65,6 @@ _RETURN_MS: Final = 200
 _FORMER_HOLDER: Final = 0
 #: Another, which holds the events that are lent to the parent partition; see `lent.py`.
 PARENT: Final = -1
-#: How a release ends a loan, if its cause alone decides that.
-_LOAN_ENDINGS: Final[dict[str, LoanEnding]] = {"crashed": "crashed", "interrupted": "interrupted"}
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
 
@@ -143,6 +139,11 @@ class Group:
             self._grace = Grace(self, self.grace_rules, self.led_ms)
         return self._grace
 
+    @property
+    def leases(self) -> GroupQueue | Borrowed:
+        """The table of the members' leases, including any on events that a split has moved."""
+        return self.borrowed or self.queue
+
     def wake(self) -> None:
         """Give the group a turn soon, because a member may accept events."""
         self.host.wake()
@@ -215,7 +216,7 @@ class Group:
 
         A borrowed event does not count. It holds up the partition that has it now.
         """
-        borrowed = self.borrowed.leases.in_flight if self.borrowed else lambda _member: 0
+        borrowed = self.borrowed.table.in_flight if self.borrowed else lambda _member: 0
         if not any(self.queue.in_flight(one.id) > borrowed(one.id) for one in self.former):
             self.former.clear()
         return bool(self.former)
@@ -430,15 +431,9 @@ class Group:
     ) -> bool:
         """Call `resume` for one event, and return whether that changed its lease."""
         run = position, position + 1
-        before = self._leases(position)
+        before = self.leases.leases(*run)
         self.resume(member, [run], attempt, generation, stage)
-        return self._leases(position) != before
-
-    def _leases(self, position: int) -> list[Piece]:
-        """Return the lease on an event of this partition, or on a borrowed one."""
-        if self.borrowed and position in self.borrowed.positions:
-            return self.borrowed.leases.overlaps(position, position + 1)
-        return self.queue.leases(position, position + 1)
+        return self.leases.leases(*run) != before
 
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
@@ -486,12 +481,10 @@ class Group:
         if self.overtaking is not None:
             self.overtaking.remove(member)
         now_ms = self.host.clock.now_ms()
-        if self.borrowed:
-            self.borrowed.release(member.id, has_crashed=member.cooperative and not orderly)
         if orderly or not member.cooperative:
-            self.queue.release(member.id, now_ms)
+            self.leases.release(member.id, now_ms)
         else:
-            failures = self.queue.crash(member.id, now_ms, self.host.unit())
+            failures = self.leases.crash(member.id, now_ms, self.host.unit())
             with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
                 self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
         self.host.wake()
@@ -517,15 +510,13 @@ class Group:
         now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
         for run in runs:
-            if self.borrowed:
-                self.borrowed.requeue(member.id, run, attempt, _LOAN_ENDINGS.get(cause))
             if cause == "crashed":
                 unit = self.host.unit()
-                failures = self.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
+                failures = self.leases.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
                 self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
             else:
                 counts = True if cause == "interrupted" else None
-                self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
+                self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
         if member.slots is not None:
             member.slots.slow_down(held - self.queue.in_flight(member.id))
         member.idle = False
@@ -536,9 +527,7 @@ class Group:
         """Requeue events that are known not to have started, keeping their attempt number."""
         now_ms = self.host.clock.now_ms()
         for run in runs:
-            if self.borrowed:
-                self.borrowed.requeue(member.id, run, attempt, "unstarted")
-            self.queue.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
+            self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
         self.host.wake()
 
     def claim(
@@ -595,7 +584,7 @@ class Group:
     def _acked_in_parent(
         self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
     ) -> tuple[list[Run], Outcome]:
-        """Do as `_acked`, for events that may have moved. Also return the new `outcome`."""
+        """Ack events of a split partition. The returned callback also passes on late acks."""
         assert self.pass_on is not None
         borrowed = self.borrowed.positions if self.borrowed else NO_RUNS
         expected = sum(last - first for run in runs for first, last in borrowed.gaps(*run))
@@ -656,7 +645,7 @@ class Group:
 
     def is_leased(self, position: int) -> bool:
         """Tell whether any member holds a lease on an event."""
-        return bool(self._leases(position))
+        return bool(self.leases.leases(position, position + 1))
 
     def in_flight(self, member_id: int) -> int:
         """Count the events that are leased to a member."""
@@ -682,14 +671,11 @@ class Group:
         now = self.host.clock.instant()
         deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
         for start, stop, attempt in leases:
-            own = self.borrowed.positions.gaps(start, stop) if self.borrowed else [(start, stop)]
-            if not all(starmap(self.queue.is_open, own)) or self.is_stopping(start, stop):
+            if not self.leases.is_open(start, stop) or self.is_stopping(start, stop):
                 return False
             # A consumer that acks before it starts does that with a transaction, and not a claim.
             self.queue.begin(start, stop, member.id, attempt, now)
-            held = self.queue.extend(start, stop, member.id, attempt, deadline_ms)
-            if self.borrowed:
-                held += self.borrowed.leases.extend(start, stop, member.id, attempt, deadline_ms)
+            held = self.leases.extend(start, stop, member.id, attempt, deadline_ms, started=False)
             if held != stop - start:
                 return False
         self.pool.note_finished(member.id)
@@ -803,13 +789,9 @@ class Group:
                 f"partition {self.host.partition} has moved to another member of {self.name!r}"
             )
         held = [
-            self.queue.extend(*span, member.id, attempt, deadline_ms, started=started)
-            for span in self.queue.visible.spans(runs)
+            self.leases.extend(*span, member.id, attempt, deadline_ms, started=started)
+            for span in self.leases.visible.spans(runs)
         ]
-        if self.borrowed:
-            held.append(
-                self.borrowed.extend(member.id, runs, attempt, deadline_ms, started=started)
-            )
         if not any(held) and not self._was_erased(runs):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         self.host.wake()

@@ -46,8 +46,7 @@ class Stops:
         """Tell the members that hold some of `runs`, by default of all the events, to stop them."""
         held = defaultdict[int, list[Run]](list)
         for run in self.positions if runs is None else runs:
-            borrowed = self._borrowed.leases.overlaps(*run) if self._borrowed else ()
-            for start, stop, lease in (*self._queue.leases(*run), *borrowed):
+            for start, stop, lease in (self._borrowed or self._queue).leases(*run):
                 held[lease.member].append((start, stop))
         for member_id, own in held.items():
             if (member := self._grace.member(member_id)) is not None:
