@@ -13,7 +13,7 @@ from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
-from chronosdb.wire.messages.consuming import PERMITTED
+from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
 
 #: The values of `Chunk.marks`. An OPEN event is not settled yet. A SETTLED one was acked, nacked or
 #: released. An EXPIRED one has lost its lease.
@@ -21,12 +21,8 @@ OPEN: Final = 0
 SETTLED: Final = 1
 EXPIRED: Final = 2
 
-#: The values of `Chunk.suspicion` other than 0. A CLAIMED event must be claimed before it starts,
-#: and an ISOLATED one must also run alone. See `DeliverSuspects`, also for PERMITTED.
-CLAIMED: Final = 1
-ISOLATED: Final = 2
 _NONE: Final = frozenset[int]()
-_WITHOUT_PERMITS: Final = bytes.maketrans(bytes([PERMITTED]), bytes([CLAIMED]))
+_WITHOUT_PERMITS: Final = bytes.maketrans(bytes([PERMITTED]), bytes([NEEDS_CLAIM]))
 
 
 class Chunk:
@@ -48,6 +44,7 @@ class Chunk:
         "marks",
         "movable",
         "nbytes",
+        "needs",
         "number",
         "offsets",
         "partition",
@@ -63,7 +60,6 @@ class Chunk:
         "started_s",
         "starts",
         "stopping",
-        "suspicion",
         "uncounted_s",
     )
 
@@ -101,14 +97,14 @@ class Chunk:
         #: The events at indices [handed, end) are buffered. Later ones were returned to the node.
         self.handed = 0
         self.lease_s = message.lease_ms / 1000
-        #: One byte per event, or empty if no event needs a claim.
-        self.suspicion = b""
-        #: For how long an ISOLATED event must run alone, or 0 if until it ends.
+        #: What each event needs before it starts, as in `DeliverSuspects`. Empty if none needs a claim.
+        self.needs = b""
+        #: For how long an isolated event must run alone, or 0 if until it ends.
         self.alone_s = 0.0
         #: For how long a message from the partition keeps permits valid, if this chunk has any.
         self.permit_s = 0.0
         if isinstance(message, m.DeliverSuspects):
-            self._read_suspects(message)
+            self._read_needs(message)
         if attachment.age_s > self.lease_s / 2:
             self._require_claims()  # The process was frozen, or the node's clock has stepped back.
         #: See `Suspends`.
@@ -130,8 +126,8 @@ class Chunk:
         #: When events started, by the index of the first of each batch. Other threads may add to it.
         self.started_s: dict[int, float] = {}
 
-    def _read_suspects(self, message: m.DeliverSuspects) -> None:
-        self.suspicion = message.suspicion
+    def _read_needs(self, message: m.DeliverSuspects) -> None:
+        self.needs = message.suspicion
         self.alone_s = message.alone_ms / 1000
         self.permit_s = message.permit_ms / 1000
         if self.permit_s:
@@ -159,21 +155,21 @@ class Chunk:
     def _require_claims(self) -> None:
         """Have each event claimed, because only the node knows whether its lease still holds."""
         if self.attachment.cooperative:
-            levels = self.suspicion.translate(_WITHOUT_PERMITS) or bytes(len(self.marks))
-            self.suspicion = bytes(max(level, CLAIMED) for level in levels)
+            levels = self.needs.translate(_WITHOUT_PERMITS) or bytes(len(self.marks))
+            self.needs = bytes(max(level, NEEDS_CLAIM) for level in levels)
 
     def give_up_permits(self, start: int, stop: int) -> None:
         """Have the events at [start, stop) claimed, because they may not start soon."""
-        levels = self.suspicion
+        levels = self.needs
         if permitted := self._permitted(start, stop):
             self.attachment.permits.end(self.source, permitted, were_used=False)
             changed = levels[start:stop].translate(_WITHOUT_PERMITS)
-            self.suspicion = levels[:start] + changed + levels[stop:]
+            self.needs = levels[:start] + changed + levels[stop:]
 
     def may_start(self, start: int, stop: int, now_s: float) -> bool:
         """Tell whether the events at [start, stop) may all start without a claim."""
-        levels = self.suspicion[start:stop]
-        if CLAIMED in levels or ISOLATED in levels:
+        levels = self.needs[start:stop]
+        if NEEDS_CLAIM in levels or RUNS_ALONE in levels:
             return False
         return PERMITTED not in levels or self.attachment.permits.are_valid(self.source, now_s)
 
@@ -183,7 +179,7 @@ class Chunk:
             self.attachment.permits.end(self.source, permitted, were_used=True)
 
     def _permitted(self, start: int, stop: int) -> list[int]:
-        levels = enumerate(self.suspicion[start:stop], start)
+        levels = enumerate(self.needs[start:stop], start)
         return [self.positions[i] for i, level in levels if level == PERMITTED]
 
     def set_attempt(self, index: int, attempt: int) -> None:

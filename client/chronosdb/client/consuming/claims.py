@@ -1,8 +1,7 @@
 """Claims: asking the node before a handler starts an event.
 
 An event needs a claim if it may have crashed a consumer, if its key has a rate limit, or if its
-lease may have ended before the client read the delivery. Such an event is called a *suspect*. See
-`permits.py` for an exception.
+lease may have ended before the client read the delivery. See `permits.py` for an exception.
 """
 
 from __future__ import annotations
@@ -23,9 +22,9 @@ from chronosdb.wire.messages.consuming import PERMITTED
 
 def start_unclaimed(slices: Sequence[Slice], now_s: float) -> bool:
     """Start events just taken unless any of them needs a claim, and return whether they start."""
-    if len(slices) == 1 and not slices[0].chunk.suspicion:  # The usual case.
+    if len(slices) == 1 and not slices[0].chunk.needs:  # The usual case.
         return True
-    marked = [part for part in slices if part.chunk.suspicion]
+    marked = [part for part in slices if part.chunk.needs]
     if not all(chunk.may_start(start, stop, now_s) for chunk, start, stop in marked):
         return False
     for chunk, start, stop in marked:
@@ -34,7 +33,7 @@ def start_unclaimed(slices: Sequence[Slice], now_s: float) -> bool:
 
 
 async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
-    """Claim the suspects among events just taken, and return the events that may be started.
+    """Claim those of the events just taken that need it, and return the events that may be started.
 
     Events that the node refuses are dropped. Those that can no longer start, as when they expired
     meanwhile, are released. If the call is cancelled, all of them are released.
@@ -70,14 +69,14 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
 
 
 def _ask(part: Slice) -> dict[ResponseFuture, list[int]]:
-    """Send the claims for a slice's suspects. Return the future response to each, with its indices."""
+    """Send the claims that a slice needs. Return the future response to each, with its indices."""
     chunk, start, stop = part
-    suspects = [i for i, level in enumerate(chunk.suspicion[start:stop], start) if level]
+    claimed = [i for i, level in enumerate(chunk.needs[start:stop], start) if level]
     return {
         chunk.attachment.claim(chunk.source, runs, attempt): [
-            i for i in suspects if chunk.attempts[i] == attempt
+            i for i in claimed if chunk.attempts[i] == attempt
         ]
-        for attempt, runs in chunk.leases(suspects).items()
+        for attempt, runs in chunk.leases(claimed).items()
     }
 
 
@@ -96,6 +95,6 @@ async def _refused(
         for i in indices:
             if not any(start <= chunk.positions[i] < stop for start, stop in granted):
                 refused.append(i)
-            elif chunk.suspicion[i] == PERMITTED:
+            elif chunk.needs[i] == PERMITTED:
                 chunk.attachment.permits.renew(chunk.source, asked_s + chunk.permit_s)
     return sorted(refused)

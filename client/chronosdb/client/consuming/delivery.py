@@ -182,7 +182,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         index = self._index
         is_reserved = index in chunk.reserved
         chunk.check_for_suspend()
-        needs_claim = is_reserved and any(chunk.suspicion[index : index + 1])
+        needs_claim = is_reserved and any(chunk.needs[index : index + 1])
         may_expire = is_reserved and not is_unexpired and chunk.batch.expires(index) is not None
         if needs_claim or may_expire or not chunk.is_leased(index):
             return False

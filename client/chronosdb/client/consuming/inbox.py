@@ -12,7 +12,7 @@ import anyio
 
 from chronosdb.client.consuming.activity import ActivityTracker
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
+from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
@@ -26,6 +26,7 @@ from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.messages.consuming import RUNS_ALONE
 
 
 class Inbox:
@@ -330,7 +331,7 @@ class Inbox:
                 if stop <= start or now_s >= starts.fresh_until_s:
                     break
             chunk.check_for_suspend()
-            if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
+            if chunk.needs and (stop := self._isolate(chunk, start, stop)) == start:
                 break
             if starts is not None:
                 starts.started = chunk.number + stop
@@ -429,7 +430,7 @@ class Inbox:
         range is that event alone, or is empty while another event is held or the isolation lock is
         taken.
         """
-        index = chunk.suspicion.find(ISOLATED, start, stop)
+        index = chunk.needs.find(RUNS_ALONE, start, stop)
         if index != start:
             return stop if index < 0 else index
         if self.credits.held or not self._isolation.try_acquire(self._notify):

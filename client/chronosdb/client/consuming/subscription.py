@@ -209,7 +209,7 @@ class Subscription:
         return taken
 
     async def _claim(self, taken: list[Slice], deadline_s: float) -> list[Slice]:
-        """Claim the suspects among `taken`, and return the events that may start.
+        """Claim those of `taken` that need it, and return the events that may start.
 
         At the deadline, all of them are released instead.
         """

@@ -222,7 +222,9 @@ class Release(Request[Done], frozen=True, array_like=True, tag=120):
     since_ms: Millis = 0
 
 
-#: The value of `DeliverSuspects.suspicion` for an event with a permit.
+#: The values of `DeliverSuspects.suspicion` other than 0.
+NEEDS_CLAIM: Final = 1
+RUNS_ALONE: Final = 2
 PERMITTED: Final = 3
 
 

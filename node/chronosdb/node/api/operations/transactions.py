@@ -64,7 +64,7 @@ class TransactionOperations(BaseSession):
 
         def are_leased() -> bool:
             own = leader.deliveries.opened_group(group)
-            return member is not None and own is not None and own.holds(member, held, since_ms)
+            return member is not None and own is not None and own.has_leases(member, held, since_ms)
 
         def settled() -> None:
             leader.deliveries.group(group).transacted(runs)

@@ -247,7 +247,7 @@ class Dispatcher:
             group.skip([(0, first)], SettleReason.PURGED)
         group.pass_hidden()
         if saved.stopping:
-            group.stop(saved.stopping)
+            group.stop_jobs(saved.stopping)
             group.settle_stopped()
         self.on_open(group)
 

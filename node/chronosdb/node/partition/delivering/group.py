@@ -43,12 +43,11 @@ from chronosdb.sched import (
     RetryRows,
     RunSet,
     Stage,
-    Suspicion,
 )
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
-from chronosdb.wire.messages.consuming import PERMITTED
+from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
 
 #: One turn begins to admit at most this many new members; see `Grace.admit`.
 _ADMISSIONS: Final = 64
@@ -271,12 +270,12 @@ class Group:
 
         Events that the member must claim before it starts them are marked in the frame.
         """
-        levels = self._mark(member, frame) if self.limiter or self.queue.suspects else b""
-        if levels or (member.cooperative and self.reset_ms):
-            positions = frame.positions.cast("q") if Suspicion.ISOLATED in levels else ()
+        needs = self._needed_claims(member, frame) if self.limiter or self.queue.suspects else b""
+        if needs or (member.cooperative and self.reset_ms):
+            positions = frame.positions.cast("q") if RUNS_ALONE in needs else ()
             alone_ms = isolation.alone_ms(self.queue, positions)
-            permit_ms = PERMIT_MS if PERMITTED in levels else 0
-            frame = DeliverSuspects.of(frame, levels, self.reset_ms, alone_ms, permit_ms)
+            permit_ms = PERMIT_MS if PERMITTED in needs else 0
+            frame = DeliverSuspects.of(frame, needs, self.reset_ms, alone_ms, permit_ms)
         member.deliver(frame, count)
         if self.pool.sole is None:
             self.pool.end_turn(member)
@@ -288,37 +287,36 @@ class Group:
         if self.overtaking is not None:
             self.overtaking.add(member, count)
 
-    def _mark(self, member: Member, frame: Deliver) -> bytes:
-        """Return the suspicion level of each event in a frame, or empty bytes if all are 0.
+    def _needed_claims(self, member: Member, frame: Deliver) -> bytes:
+        """Return what each event of a frame needs before it starts, or empty bytes if nothing.
 
-        A member must claim an event with a level above 0 before it starts it. Key limits use this
-        too. A key's rate counts starts, so its events are marked as if they were suspected. So are
-        all limited events for a member that `reserves`, because it cannot hand them back. If a
-        member cannot claim, or starts its events at once, they are charged to their keys now
-        instead. A first attempt needs no claim if it gets a permit; see `KeyLimiter`.
+        An event needs a claim if it may have crashed a consumer, or if its key has a rate, which
+        counts starts. So does any limited event for a member that `reserves`, because that cannot
+        hand it back. A first attempt may get a permit instead; see `KeyLimiter`. If a member cannot
+        claim, or starts its events at once, they are charged to their keys now.
         """
         positions = frame.positions.cast("q")
-        levels = bytes(len(positions))
+        needs = bytes(len(positions))
         if member.cooperative and self.queue.suspects:
-            levels = bytes(map(self.queue.suspects.level, positions))
+            needs = bytes(map(self.queue.suspects.level, positions))
         if (limiter := self.limiter) is None:
-            return levels if any(levels) else b""
+            return needs if any(needs) else b""
         monotonic_ms = self.host.clock.monotonic_ms()
         events = zip(positions, frame.attempts.cast("H"), strict=True)
         needs_claim = limiter.limits.rate is not None or member.reserves
         if needs_claim and member.cooperative and not member.is_polled:
-            marks = bytearray(levels)
+            marks = bytearray(needs)
             for i, (position, attempt) in enumerate(events):
                 if not marks[i] and position in limiter.unstarted:
                     # The late ack of an earlier attempt would end a lease before its permit lapses.
                     may_permit = member.takes_permits and attempt == 1
                     is_permitted = may_permit and limiter.permit(position, monotonic_ms)
-                    marks[i] = PERMITTED if is_permitted else Suspicion.SUSPECTED
-            levels = bytes(marks)
+                    marks[i] = PERMITTED if is_permitted else NEEDS_CLAIM
+            needs = bytes(marks)
         else:
             for position, attempt in events:
                 self.queue.started(position, position + 1, member.id, attempt, monotonic_ms)
-        return levels if any(levels) else b""
+        return needs if any(needs) else b""
 
     @property
     def fills_only_slots(self) -> bool:
@@ -447,7 +445,7 @@ class Group:
             self.host.agenda.soon(self.stops.tell)
         self.host.wake()
 
-    def stop(self, runs: Iterable[Run]) -> None:
+    def stop_jobs(self, runs: Iterable[Run]) -> None:
         """Let running events never start again. Their members are told by `Stops.tell`."""
         self.stops = self.stops or Stops(
             self.host, self.queue, self.borrowed, self.grace, self.generation
@@ -659,7 +657,7 @@ class Group:
             if lease[:2] == (member_id, attempt) and lease.stage is Stage.BUFFERED
         ]
 
-    def holds(
+    def has_leases(
         self, member: Member, leases: Iterable[tuple[int, int, int]], generation: int
     ) -> bool:
         """Tell whether a member holds all these (start, stop, attempt) leases.

@@ -246,7 +246,7 @@ class Withdrawals:
                 group.queue.ack(start, stop, stop)
         for name, runs in plan.stops.items():
             if self._dispatcher.queue(name) is not None:
-                self._dispatcher.group(name).stop(runs)
+                self._dispatcher.group(name).stop_jobs(runs)
         self._resume()
         if (error := await done.get()) is not None:
             raise error
@@ -290,7 +290,7 @@ class Withdrawals:
             if name == group.name:
                 group.skip(own, reason)
         if self._writing and group.name in self._writing[0].stops:
-            group.stop(self._writing[0].stops[group.name])
+            group.stop_jobs(self._writing[0].stops[group.name])
         runs = self._dispatcher.withdrawn(group.saved.cursor.low, self._committer.end_position)
         for at in range(0, len(runs), _RUNS_PER_RECORD):
             group.skip(runs[at : at + _RUNS_PER_RECORD], SettleReason.WITHDRAWN)
