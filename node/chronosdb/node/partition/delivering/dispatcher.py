@@ -28,6 +28,7 @@ from chronosdb.node.partition.delivering.group import Group, PassOn, ignore
 from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -46,7 +47,6 @@ from chronosdb.sched import (
     FairQueue,
     GroupQueue,
     Instant,
-    KeyedQueue,
     KeyLimits,
     LookAheadQueue,
     RetryPolicy,
@@ -61,8 +61,6 @@ _READER_S: Final = 60.0
 _STEP_MS: Final = 1000
 #: One callback serves at most this many groups, so that the agenda can end its turn in between.
 _GROUPS_PER_CALL: Final = 16
-#: The queue class of each group mode. The other modes use a plain `GroupQueue`.
-_QUEUES: Final[dict[str, type[GroupQueue]]] = {"keyed": KeyedQueue, "fair": FairQueue}
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +252,7 @@ class Dispatcher:
     def _build_group(self, name: str, policy: RetryPolicy, mode: str) -> Group:
         """Return a group with the queue that its saved cursor and retries describe."""
         saved = self._state.groups[name]
-        queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
+        queue = RULES[mode].queue(policy, saved.cursor, saved.retries)
         now_ms = self._env.clock.now_ms()
         # The retries may have been saved while a clock was ahead.
         if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
@@ -271,6 +269,7 @@ class Dispatcher:
             reader=self._reader(queue, host),
             policy=policy,
             mode=mode,
+            rules=RULES[mode],
             generation=self.generation(name),
             reset_ms=self._fork.reset_ms(saved.since_ms),
             is_recovered=self._recovered.get(name) is saved,

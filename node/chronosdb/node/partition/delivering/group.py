@@ -20,6 +20,7 @@ from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequests
+from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.overtaking import OvertakingWatch
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
@@ -84,6 +85,7 @@ class Group:
     policy: RetryPolicy
     settings: Mapping[str, int] = field(default_factory=dict)
     mode: str
+    rules: Rules
     #: See `Dispatcher.generation`.
     generation: int
     #: The time that consumers are given as `since_ms`, or 0 if the generation is that time.
@@ -282,7 +284,7 @@ class Group:
         if self.gate is not None:
             self.gate.spend(self.queue, count)
         self.return_requests.add(member)
-        if self.overtaking is None and member.slots is not None and self.mode != "ordered":
+        if self.overtaking is None and member.slots is not None and not self.rules.is_ordered:
             self.overtaking = OvertakingWatch(self.host, self.queue, self.pool)
         if self.overtaking is not None:
             self.overtaking.add(member, count)
@@ -320,13 +322,9 @@ class Group:
 
     @property
     def fills_only_slots(self) -> bool:
-        """Whether the group enforces its members' slots; see `slots.py`.
-
-        This applies to keyed, fair and rate-limited groups. There, an event that waits in a buffer
-        would hold up its key, or start out of turn or faster than the rate.
-        """
+        """Whether the group enforces its members' slots; see `slots.py`."""
         has_rate = self.gate is not None and self.gate.limits.rate is not None
-        return has_rate or self.mode in {"fair", "keyed"}
+        return has_rate or self.rules.enforces_slots
 
     def review_slots(self) -> None:
         """Let the members fill their buffers again, if the group's rate limit was removed."""
@@ -400,7 +398,7 @@ class Group:
         if pool is not self.pool:
             self._leave_pool()
         self.pool = pool
-        self.owner = pool.sole if self.mode == "ordered" else None
+        self.owner = pool.sole if self.rules.is_ordered else None
         self.joined = joined
         if self.overtaking is not None:
             self.overtaking.set_pool(pool)
@@ -436,7 +434,7 @@ class Group:
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
         member.begin_lease(self.queue.policy.ack_timeout_ms)
-        if self.mode == "ordered" and member not in (self.owner, *self.former):
+        if self.rules.is_ordered and member not in (self.owner, *self.former):
             self.former.append(member)
         if self.gate is not None:
             self.gate.attach(self.queue)
@@ -470,7 +468,7 @@ class Group:
         """Ask the members to return the events that no handler has started."""
         for member in self.pool.members.values():
             held = self._take_back(member, Need.ALL)
-            if held and self.mode == "ordered" and member not in self.former:
+            if held and self.rules.is_ordered and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 
     def release(self, member: Member, *, orderly: bool) -> None:
@@ -576,8 +574,8 @@ class Group:
             acked = self._acked(runs, end, member)
         else:
             acked, outcome = self._acked_in_parent(runs, end, member, outcome)
-        # In a keyed group the key's next event waits for this commit, so the ack is always urgent.
-        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
+        awaited |= self.rules.awaits_commits
+        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited)
 
     def _acked_in_parent(
         self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
@@ -861,7 +859,7 @@ class Group:
         """Tell the queue that a SETTLE record is committed, which may unblock keys."""
         for start, stop in runs:
             self.queue.commit(start, stop)
-        if self.mode == "keyed":
+        if self.rules.awaits_commits:
             self.host.wake()
 
     def record_failures(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:

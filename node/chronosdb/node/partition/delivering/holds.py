@@ -56,10 +56,10 @@ class Holds:
             hold = Hold.WITHDRAWAL
         elif group.has_letter_backlog:
             hold = Hold.DEAD_LETTERS
-        elif group.queue.withheld.count and group.mode == "ordered":
+        elif group.queue.withheld.count and group.rules.is_ordered:
             hold = Hold.GRACE
         elif (group.former and group.awaits_former()) or (
-            group.saved.loans and group.mode == "ordered" and group.queue.in_flight(PARENT)
+            group.saved.loans and group.rules.is_ordered and group.queue.in_flight(PARENT)
         ):
             hold = Hold.ORDER
         elif group.is_sweeping:
