@@ -63,7 +63,7 @@ class Unstarted:
         self._frames.append(_Frame(self._sent, message.partition, message.since_ms, *columns))
         if self._sent - self._frames[0].stop > self._span_max:
             # The member starts nothing, or does not say so. It no longer holds the oldest events.
-            held = sum(one.in_flight(self._member_id) for one in self._groups().values())
+            held = sum(one.queue.in_flight(self._member_id) for one in self._groups().values())
             self.announce(self._sent - 2 * held - _STALE_MAX, self.announced)
             self._span_max = 2 * (held + _STALE_MAX)
 

@@ -11,6 +11,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_least
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.partition import Partition
@@ -89,7 +90,7 @@ class PullMember:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
                     while member.credits and self._has_room() and (ready := self.ready()):
                         self._turn += 1  # Take turns, so that no partition starves the others.
-                        ready[self._turn % len(ready)].deliveries.group(self._group).wake()
+                        ready[self._turn % len(ready)].deliveries.group(self._group).host.wake()
                         taken = len(frames)
                         with trio.move_on_after(_NEXT_READ_S):
                             await self._waiters.park()
@@ -126,8 +127,8 @@ class PullMember:
         if request.verdict == "ack":
             if current:
                 attempts = [(lease.position, lease.attempt) for lease in current]
-                replies = leader.deliveries.group(self._group).ack_attempts(
-                    self.subscription, attempts
+                replies = ack_attempts(
+                    leader.deliveries.group(self._group), self.subscription, attempts
                 )
         else:
             for lease in current:
@@ -152,7 +153,9 @@ class PullMember:
         runs = [(lease.position, lease.position + 1)]
         group = leader.deliveries.group(self._group)
         stage = Stage.CLAIMED if request.cooperative else Stage.STARTED
-        if group.try_resume(member, lease.position, lease.attempt, lease.generation, stage):
+        before = group.leases.leases(*runs[0])
+        group.resume(member, runs, lease.attempt, lease.generation, stage)
+        if group.leases.leases(*runs[0]) != before:
             member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
         holder = member.holder(request.partition, lease.position)
@@ -162,7 +165,7 @@ class PullMember:
             if request.verdict != "extend" and request.release is None:
                 delay_ms = request.ms
                 if delay_ms is not None and request.at_least:
-                    delay_ms = group.delay_of_at_least(lease.position, delay_ms)
+                    delay_ms = delay_of_at_least(group, lease.position, delay_ms)
                 group.nack(
                     member,
                     lease.position,
@@ -180,7 +183,7 @@ class PullMember:
             return False
         if request.claims:
             group.claim(member, runs, lease.attempt, lease.generation)
-            if not group.is_leased(lease.position):
+            if not group.leases.leases(*runs[0]):
                 return False  # It was erased or stopped, which only a started event may ignore.
         elif request.release == "unstarted":
             group.requeue_unstarted(member, runs, lease.attempt)

@@ -30,7 +30,6 @@ from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRo
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
-from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     PERMIT_MS,
     Failure,
@@ -42,7 +41,6 @@ from chronosdb.sched import (
     KeyLimits,
     RetryPolicy,
     RetryRows,
-    RunSet,
     Stage,
 )
 from chronosdb.sched.runs import NO_RUNS
@@ -62,7 +60,7 @@ _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: How long a key waits for a member to hand back a buffered event, before it goes on without it.
 _RETURN_MS: Final = 200
 #: An id that no member has.
-_FORMER_HOLDER: Final = 0
+FORMER_HOLDER: Final = 0
 #: Another, which holds the events that are lent to the parent partition; see `lent.py`.
 PARENT: Final = -1
 #: The dead-letter reason of an event that kept crashing its consumers.
@@ -144,10 +142,6 @@ class Group:
     def leases(self) -> GroupQueue | Borrowed:
         """The table of the members' leases, including any on events that a split has moved."""
         return self.borrowed or self.queue
-
-    def wake(self) -> None:
-        """Give the group a turn soon, because a member may accept events."""
-        self.host.wake()
 
     def greet(self, members: Iterable[Member]) -> None:
         """Ask any of `members` that may hold earlier leases to report them; see `Grace.greet`."""
@@ -422,15 +416,6 @@ class Group:
         if generation and self._is_current(generation):
             self.grace.resume(member, runs, attempt, stage=stage)
 
-    def try_resume(
-        self, member: Member, position: int, attempt: int, generation: int, stage: Stage
-    ) -> bool:
-        """Call `resume` for one event, and return whether that changed its lease."""
-        run = position, position + 1
-        before = self.leases.leases(*run)
-        self.resume(member, [run], attempt, generation, stage)
-        return self.leases.leases(*run) != before
-
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
         member.begin_lease(self.queue.policy.ack_timeout_ms)
@@ -597,55 +582,8 @@ class Group:
         leases = (piece for run in runs for piece in self.queue.leases(*run))
         lent = [(start, stop) for start, stop, lease in leases if lease.member == PARENT]
         # A worker that has an event from this partition keeps its key, as after any late ack.
-        acked = self._acked(lent, fired, PARENT) + self._acked(runs, fired, _FORMER_HOLDER)
+        acked = self._acked(lent, fired, PARENT) + self._acked(runs, fired, FORMER_HOLDER)
         self._settle(acked, SettleReason.ACKED, outcome)
-
-    def ack_attempts(
-        self, member: Member, attempts: Iterable[tuple[int, int]]
-    ) -> list[Future[ChronosError | None]]:
-        """Ack deliveries, given as (position, attempt), and return a future for each write.
-
-        This is for a member that stands for several clients. The ack of an earlier attempt counts
-        too, but does not free the event's key, because another client may be handling the event.
-        """
-        wanted = set(attempts)
-        acked = RunSet((position, position + 1) for position, _ in sorted(wanted))
-        held = RunSet(
-            (position, position + 1)
-            for run in acked
-            for start, stop, lease in self.queue.leases(*run)
-            for position in range(start, stop)
-            if lease.member == member.id and (position, lease.attempt) in wanted
-        )
-        late = [gap for run in acked for gap in held.gaps(*run)]
-        writes = []
-        for runs, holder in ((list(held), member.id), (late, _FORMER_HOLDER)):
-            if runs:
-                written = Future[ChronosError | None]()
-                self.ack(runs, written.set, member=holder)
-                writes.append(written)
-        return writes
-
-    def delay_of_at_least(self, position: int, least_ms: int) -> int | None:
-        """Return the `delay_ms` for a nack that asks for the backoff, but at least `least_ms`.
-
-        None stands for the usual backoff with its jitter, which is then always long enough.
-        """
-        policy = self.queue.policy
-        leases = self.queue.leases(position, position + 1)
-        failures = max((lease.failures for *_, lease in leases), default=0)
-        backoff_ms = policy.delay_ms(1 + failures, 0)
-        if least_ms <= backoff_ms * (1 - policy.jitter):
-            return None
-        return max(least_ms, backoff_ms)
-
-    def is_leased(self, position: int) -> bool:
-        """Tell whether any member holds a lease on an event."""
-        return bool(self.leases.leases(position, position + 1))
-
-    def in_flight(self, member_id: int) -> int:
-        """Count the events that are leased to a member."""
-        return self.queue.in_flight(member_id)
 
     def buffered(self, member_id: int, run: Run, attempt: int) -> list[Run]:
         """Return the parts of `run` that a member holds for this attempt and has not started."""

@@ -85,7 +85,7 @@ def _requeue(group: Group, ends: Iterable[LoanEnd]) -> None:
                     start, stop, PARENT, attempt, now_ms=now_ms, counts_attempt=counts
                 )
     group.settle_stopped()  # A group without members gets no turn.
-    group.wake()
+    group.host.wake()
 
 
 def _at_attempt(group: Group, end: LoanEnd) -> list[tuple[int, int, int]]:

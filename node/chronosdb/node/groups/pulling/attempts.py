@@ -1,0 +1,52 @@
+"""Acks and delays of pulled events, whose clients all share one member of their group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from chronosdb.node.partition.delivering.group import FORMER_HOLDER, Group
+from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.runtime.future import Future
+from chronosdb.sched import RunSet
+from chronosdb.wire.errors import ChronosError
+
+
+def ack_attempts(
+    group: Group, member: Member, attempts: Iterable[tuple[int, int]]
+) -> list[Future[ChronosError | None]]:
+    """Ack deliveries, given as (position, attempt), and return a future for each write.
+
+    The ack of an earlier attempt counts
+    too, but does not free the event's key, because another client may be handling the event.
+    """
+    wanted = set(attempts)
+    acked = RunSet((position, position + 1) for position, _ in sorted(wanted))
+    held = RunSet(
+        (position, position + 1)
+        for run in acked
+        for start, stop, lease in group.queue.leases(*run)
+        for position in range(start, stop)
+        if lease.member == member.id and (position, lease.attempt) in wanted
+    )
+    late = [gap for run in acked for gap in held.gaps(*run)]
+    writes = []
+    for runs, holder in ((list(held), member.id), (late, FORMER_HOLDER)):
+        if runs:
+            written = Future[ChronosError | None]()
+            group.ack(runs, written.set, member=holder)
+            writes.append(written)
+    return writes
+
+def delay_of_at_least(group: Group, position: int, least_ms: int) -> int | None:
+    """Return the `delay_ms` for a nack that asks for the backoff, but at least `least_ms`.
+
+    None stands for the usual backoff with its jitter, which is then always long enough.
+    """
+    policy = group.queue.policy
+    leases = group.queue.leases(position, position + 1)
+    failures = max((lease.failures for *_, lease in leases), default=0)
+    backoff_ms = policy.delay_ms(1 + failures, 0)
+    if least_ms <= backoff_ms * (1 - policy.jitter):
+        return None
+    return max(least_ms, backoff_ms)
+
