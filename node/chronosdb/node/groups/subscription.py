@@ -191,7 +191,7 @@ class Subscription(Member):
         A worker acks in the background, or commits one event at a time.
         """
         if self._is_assumed and self.slots is not None and self.slots.applies != is_like_worker:
-            self.slots.applies = is_like_worker
+            self.slots.classify(is_worker=is_like_worker)
             self.wake()
 
     def requeue_unannounced(self) -> None:

@@ -327,16 +327,13 @@ class Group:
             keeper.is_enforcing = False
             for member in self.pool.members.values():
                 if member.slots is not None:
-                    member.slots.is_enforced = False
+                    member.slots.enforce(is_enforced=False)
                     member.wake()
 
     def capacity(self, member: Member) -> int:
         """Return how many events to send to the member that `next_member` has just picked."""
-        if member.slots is None:
-            return member.capacity()
-        member.slots.is_shared = self.pool.sole is None
-        if self.fills_only_slots:
-            member.slots.is_enforced = True
+        if member.slots is not None and self.fills_only_slots:
+            member.slots.enforce(is_enforced=True)
         return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
 
     def count_slots(self, member: Member) -> None:

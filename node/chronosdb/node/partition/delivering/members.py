@@ -26,7 +26,7 @@ class Need(Enum):
 
     #: The newer half of its buffer, which an idle member can run meanwhile.
     HALF = auto()
-    #: Its whole buffer. Its application says which of its prefetched events count as that.
+    #: Its whole buffer, and the prefetched events that its application has marked as movable.
     BUFFER = auto()
     #: Also all prefetched events, because none may start.
     ALL = auto()
@@ -107,9 +107,14 @@ class Member(Protocol):
         if self.on_ready is not None:
             self.on_ready(self)
 
+    def share(self, *, is_shared: bool) -> None:
+        """Note whether other members receive the same partitions."""
+        if self.slots is not None:
+            self.slots.share(is_shared=is_shared)
+
     def go_on(self) -> None:
         """Note that the member has started or finished an event, and so is not stuck."""
-        if self.slots is not None and self.slots.lift_cap():
+        if self.slots is not None and self.slots.go_on():
             self.wake()
 
     def begin_lease(self, ack_timeout_ms: int) -> int:

@@ -25,7 +25,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.isolation import is_making_room
 from chronosdb.node.partition.delivering.members import Member, Need
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.slots import Slots
+from chronosdb.node.partition.delivering.slots import OPEN, RESTING, Slots
 from chronosdb.sched import GroupQueue
 
 #: How long a delivery may wait. One delivery of a member is watched at a time, so the next one can
@@ -37,11 +37,6 @@ _REVIEW_MS: Final = 50
 #: has this chance of moving it.
 _STUCK_WAIT_MS: Final = 150
 _MOVE_CHANCE: Final = 0.2
-#: The first rest, which doubles up to `_DOUBLINGS` times while the member stays stuck.
-_REST_MS: Final = 1000
-_DOUBLINGS: Final = 4
-#: A member that runs events of the group rests this many times as long, since it will report back.
-_RUNNING_FACTOR: Final = 4
 
 
 class _Delivery(NamedTuple):
@@ -113,12 +108,8 @@ class OvertakingWatch:
         self._rests.pop(member.id, None)
 
     def set_pool(self, pool: Pool) -> None:
-        """Note that the group's members have changed. Nobody can overtake an only member."""
+        """Note that the group's members have changed."""
         self._pool = pool
-        if pool.sole is not None and pool.sole.slots is not None:
-            pool.sole.slots.is_shared = False
-            pool.sole.slots.lift_cap()
-            pool.sole.wake()
         if len(pool.members) == 2:  # An only member may have held its events for a long time.
             self._review()
         self._schedule()
@@ -168,7 +159,7 @@ class OvertakingWatch:
             self._take_back(buffer, held, now_ms)
 
     def _has_waited(self, slots: Slots, waited_ms: int) -> bool:
-        if slots.cap is None or not _STUCK_WAIT_MS <= waited_ms < _WAIT_MS:
+        if slots.state is OPEN or not _STUCK_WAIT_MS <= waited_ms < _WAIT_MS:
             return waited_ms >= _WAIT_MS
         return self._host.unit() < _MOVE_CHANCE
 
@@ -183,7 +174,7 @@ class OvertakingWatch:
                 member.take_back(self._host.partition, held, Need.HALF)
         else:
             del self._buffers[member.id]
-            slots.cap = 0
+            slots.rest()
             self._rests[member.id] = _Rest(member, slots, now_ms, self._sent + held)
             member.take_back(self._host.partition, held, Need.BUFFER)
 
@@ -194,12 +185,10 @@ class OvertakingWatch:
         rests only until other members have what it has returned.
         """
         member, slots, since_ms, until_sent = rest
-        if slots.cap == 0:
-            rest_ms = _REST_MS << min(slots.rests, _DOUBLINGS)
-            is_due = now_ms >= since_ms + rest_ms * (_RUNNING_FACTOR if slots.held else 1)
-            if not (is_due or (self._sent >= until_sent and not slots.held)):
+        if slots.state is RESTING:
+            has_rested = now_ms >= since_ms + slots.rest_ms
+            if not (has_rested or (self._sent >= until_sent and not slots.held)):
                 return
-            slots.rests += is_due
-            slots.cap = slots.held + 1
+            slots.probe(has_rested=has_rested)
             member.wake()
         del self._rests[member.id]

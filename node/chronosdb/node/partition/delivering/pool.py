@@ -46,8 +46,10 @@ class Pool:
         if member.is_polled:
             self._polled[member.id] = member
         member.on_ready = self.offer
+        member.share(is_shared=self.sole is None)
         self.offer(member)
         if former is not None:
+            former.share(is_shared=True)
             self.offer(former)
 
     def remove(self, member: Member) -> None:
@@ -59,6 +61,9 @@ class Pool:
         self._polled.pop(member.id, None)
         self.isolating.pop(member.id, None)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
+        if self.sole is not None:
+            self.sole.share(is_shared=False)
+            self.sole.wake()
 
     def offer(self, member: Member) -> None:
         """Note that a member may have capacity or be idle, and wake the waiting partitions."""

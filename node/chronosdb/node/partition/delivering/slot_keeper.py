@@ -31,7 +31,7 @@ class SlotKeeper:
             return
         *_, counted = self._holders.pop(member.id, (0,))
         held = self._queue.in_flight(member.id)
-        slots.held += held - counted
+        slots.add(held - counted)
         if held:
             self._holders[member.id] = member, slots, held
         if self.is_enforcing and slots.held > slots.least:
@@ -43,7 +43,7 @@ class SlotKeeper:
         self._host.agenda.cancel(self._review)
         holders, self._holders = self._holders, {}
         for member, slots, counted in holders.values():
-            slots.held -= counted
+            slots.add(-counted)
             member.wake()
 
     def _freed(self, member_id: int) -> None:

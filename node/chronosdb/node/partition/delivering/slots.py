@@ -13,16 +13,41 @@ burst finds it ready, until it has to hand events back; see `overtaking.py`.
 
 from __future__ import annotations
 
-import sys
+from collections.abc import Mapping
+from enum import Enum, auto
 from typing import Final
 
 #: A member may hold as many events as it has finished in this period and the one before: if its
 #: slots are enforced, and otherwise.
 _ENFORCED_PERIOD_MS: Final = 50
 _PERIOD_MS: Final = 200
-#: A member that finishes all its events at once has waited for the network, and so is this many
-#: times quicker than it could show.
+#: A member that has emptied its buffer was waiting for the network. Assume that it is this many
+#: times faster.
 _DRY_FACTOR: Final = 4
+#: The first rest, which doubles up to `_DOUBLINGS` times while the member stays stuck.
+_REST_MS: Final = 1000
+_DOUBLINGS: Final = 4
+#: A member that runs events of the group rests this many times as long, since it will report back.
+_RUNNING_FACTOR: Final = 4
+
+
+class State(Enum):
+    """What decides how many events a member is sent."""
+
+    #: Its slots and its speed.
+    OPEN = auto()
+    #: Its handlers are busy, though perhaps with other topics or nodes. It is sent nothing.
+    RESTING = auto()
+    #: After a rest, it is sent one event, which waits for its next free handler.
+    PROBING = auto()
+
+
+OPEN, RESTING, PROBING = State
+_TRANSITIONS: Final[Mapping[State, tuple[State, ...]]] = {
+    OPEN: (RESTING,),
+    RESTING: (OPEN, RESTING, PROBING),
+    PROBING: (OPEN, RESTING),
+}
 
 
 class Slots:
@@ -30,46 +55,84 @@ class Slots:
 
     `least` is the number of slots that the member has declared. It may be too low, or the network
     slow, so a member that reports a free handler is always sent more. `ahead` is how many more
-    it may hold before it has shown any speed.
+    it may hold before it has shown any speed. Only this class writes its fields.
     """
 
     def __init__(self, least: int, ahead: int = 0) -> None:
         self.least = least
+        self.state = OPEN
         #: False if the member has turned out not to be a worker.
         self.applies = True
-        self.is_enforced = False
         #: Whether other members could take its events.
         self.is_shared = False
         self.held = 0
-        #: None unless the member is stuck: its handlers are busy, though perhaps with the events of
-        #: other topics or nodes. It may then hold no more than this.
-        self.cap: int | None = None
+        self._is_enforced = False
+        #: While it is probing, the most that it may hold.
+        self._cap = 0
         #: How often in a row it has been stuck for a whole rest.
-        self.rests = 0
+        self._rests = 0
         self._count = least
         self._ahead = ahead
         #: The number of the current period, and the leases that ended in it and in the one before.
-        self._period = 0
-        self._ended = 0
-        self._ended_before = 0
+        self._period = self._ended = self._ended_before = 0
 
     @property
     def is_limiting(self) -> bool:
         """Whether `room` applies, and not only the member's credits."""
-        return self.applies and (self.is_enforced or self.is_shared)
+        return self.applies and (self._is_enforced or self.is_shared)
+
+    @property
+    def rest_ms(self) -> int:
+        """The length of the present rest."""
+        return (_REST_MS << min(self._rests, _DOUBLINGS)) * (_RUNNING_FACTOR if self.held else 1)
 
     def room(self, now_ms: float, *, is_idle: bool) -> int:
         """Return how many more events the member may be sent.
 
         A member that is idle although it is at its limit may be sent as many again as it holds.
         """
-        cap = sys.maxsize if self.cap is None else self.cap
-        room = min(self._limit(now_ms), cap) - self.held
+        if self.state is not OPEN:
+            return max(0, min(self._limit(now_ms), self._cap) - self.held)
+        room = self._limit(now_ms) - self.held
         # A buffer is refilled in large frames, and not with an event for each ack.
-        is_refill = self.cap is None and not (self.is_enforced or is_idle)
-        if room > (self._ahead // 3 if is_refill else 0):
+        if room > (0 if self._is_enforced or is_idle else self._ahead // 3):
             return room
-        return self.held if is_idle and self.cap is None else 0
+        return self.held if is_idle else 0
+
+    def share(self, *, is_shared: bool) -> None:
+        """Note whether the group has other members. Nobody can overtake an only member."""
+        self.is_shared = is_shared
+        if not is_shared:
+            self.go_on()
+
+    def enforce(self, *, is_enforced: bool) -> None:
+        """Note whether the group enforces the slots."""
+        self._is_enforced = is_enforced
+
+    def classify(self, *, is_worker: bool) -> None:
+        """Note whether the member acts like a worker."""
+        self.applies = is_worker
+
+    def rest(self) -> None:
+        """Send the member nothing for now, because it is stuck."""
+        self._enter(RESTING, 0)
+
+    def probe(self, *, has_rested: bool) -> None:
+        """End a rest, early unless it `has_rested` for the whole time."""
+        self._rests += has_rested
+        self._enter(PROBING, self.held + 1)
+
+    def go_on(self) -> bool:
+        """Stop taking the member to be stuck, and return whether it was."""
+        if self.state is OPEN:
+            return False
+        self._rests = 0
+        self._enter(OPEN, 0)
+        return True
+
+    def add(self, count: int) -> None:
+        """Count new leases. A negative count is for leases that no longer belong to this node."""
+        self.held += count
 
     def has_surplus(self, now_ms: float) -> bool:
         """Tell whether the member may hold events that it will not start soon."""
@@ -103,7 +166,7 @@ class Slots:
         """Assume no more slots than the member still holds, because it has handed events back."""
         self._count = max(self.least, min(self._count, self.held))
         self._ended = max(0, self._ended - returned)
-        if self.is_enforced:
+        if self._is_enforced:
             self._ended = 0
             self._ended_before = 0
         self._ahead = max(0, self._ended + self._ended_before - 1)
@@ -116,17 +179,14 @@ class Slots:
         self._ahead = max(0, self._recently_ended(now_ms) - 1)
         return (max(0, self.held - 1) // self._limit(now_ms)).bit_length() if self._ahead else 0
 
-    def lift_cap(self) -> bool:
-        """Stop taking the member to be stuck, and return whether it was."""
-        if self.cap is None:
-            return False
-        self.cap = None
-        self.rests = 0
-        return True
+    def _enter(self, state: State, cap: int) -> None:
+        assert state in _TRANSITIONS[self.state]
+        self.state = state
+        self._cap = cap
 
     def _limit(self, now_ms: float) -> int:
         """Return the most events that the member may hold: its slots, or more if it is quick."""
-        if self.is_enforced:
+        if self._is_enforced:
             return max(self._count, self._recently_ended(now_ms))
         return self._count + self._ahead
 
@@ -138,4 +198,4 @@ class Slots:
         return self._ended if age == 1 else 0
 
     def _period_at(self, now_ms: float) -> int:
-        return int(now_ms // (_ENFORCED_PERIOD_MS if self.is_enforced else _PERIOD_MS))
+        return int(now_ms // (_ENFORCED_PERIOD_MS if self._is_enforced else _PERIOD_MS))
