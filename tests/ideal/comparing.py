@@ -52,17 +52,17 @@ def compare(workload):
 
 
 def _is_usable(workload, rng):
-    """Tell whether the ideal queue passes against itself, with room, if jobs vary by 2 %."""
+    """Tell whether the ideal queue passes against itself if jobs vary by 2 %, and take any slot."""
     owners = _spread(workload)
     ideal_s = run_ideal(workload, owners)
     if max(map(max, ideal_s)) > 2 * LONGEST_S[workload.nodes]:
         return False
-    for _ in range(6):
+    for trial in range(6):
         topics = [
             replace(topic, lengths_s=[one * rng.uniform(0.98, 1.02) for one in topic.lengths_s])
             for topic in workload.topics
         ]
-        other_s = run_ideal(replace(workload, topics=topics), owners)
+        other_s = run_ideal(replace(workload, topics=topics), owners, Random(trial).shuffle)
         if any(figure.share > 0.95 for figure in _figures(workload, other_s, ideal_s)):
             return False
     return True
@@ -80,7 +80,8 @@ def _spread(workload):
 
 
 def _figures(workload, real_s, ideal_s):
-    real, ideal = _measures(workload, real_s), _measures(workload, ideal_s)
+    real = _measures(workload, real_s)
+    ideal = _measures(workload, ideal_s)
     return [Figure(*what, real[what], ideal[what]) for what in real]
 
 

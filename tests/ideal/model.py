@@ -72,8 +72,11 @@ class _Queue:
         return now_s + next(self._lengths_s)
 
 
-def run_ideal(workload, owners):
-    """Return when each event of each topic starts. `owners` has the worker of each, by topic."""
+def run_ideal(workload, owners, shuffle=None):
+    """Return when each event of each topic starts. `owners` has the worker of each, by topic.
+
+    `shuffle` can change which of the free slots is used next.
+    """
     queues = [_Queue(topic, own) for topic, own in zip(workload.topics, owners, strict=True)]
     free = [worker for _ in range(workload.slots) for worker in range(workload.workers)]
     running = []
@@ -83,6 +86,8 @@ def run_ideal(workload, owners):
             _, worker, index, number = heappop(running)
             queues[index].busy_keys.discard(workload.topics[index].events[number].key)
             free.append(worker)
+        if shuffle:
+            shuffle(free)
         for queue in queues:
             queue.advance(now_s)
         while choice := _most_urgent(queues, free):

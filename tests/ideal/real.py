@@ -14,19 +14,29 @@ from chronosdb.testing.random_source import Random
 from tests.simulation.computer import Computer, RepairRegion
 from tests.simulation.leaping_clock import LeapingClock, sleep
 from tests.simulation.network import Network
-from tests.simulation.trace import Trace
+from tests.simulation.trace import EndlessRun, Trace
 from tests.support.seeded_trio import schedule_by
 
 _EPOCH_MS = 1_900_000_000_000
 #: The time from the workers' start until the first event is due. Ordered groups settle in it.
 _LEAD_S = 3
+_EVENTS_MAX = 2_000_000
+
+
+class _Counter(Trace):
+    """Only notices a livelock. Nobody needs the digest, which is slow."""
+
+    def note(self, *_event):
+        self.events += 1
+        if self.events > _EVENTS_MAX:
+            raise EndlessRun
 
 
 class _Run:
     def __init__(self, workload, clock, nursery):
         self._workload = workload
         self._random = Random(0)
-        trace = Trace(clock.current_time)
+        trace = _Counter(clock.current_time)
         self._network = Network(trace, self._random, short_reads=0)
         self._around = RepairRegion(nursery, clock, trace, self._network, 0.0, self._random)
         self._names = [f"n{number}" for number in range(workload.nodes)]

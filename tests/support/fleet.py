@@ -24,11 +24,11 @@ class Fleet:
         self.starts[event.message_id] = trio.current_time()
         await trio.sleep(float(event.payload))
 
-    async def add(self, *topics, **options):
-        """Start a worker with one slot. Its first topic is the most urgent."""
+    async def add(self, *topics, step=1, **options):
+        """Start a worker with one slot. Its first topic is the most urgent, unless `step` is 0."""
         worker = Worker(concurrency=1 if len(topics) > 1 else None, grace=0)
         for place, topic in enumerate(topics or ["t"]):
-            worker.handler(topic, group="g", priority=-place, **options)(self.handle)
+            worker.handler(topic, group="g", priority=-place * step, **options)(self.handle)
         db = await self._stack.enter_async_context(self._machine.library())
         await self._stack.enter_async_context(worker.running(db))
 

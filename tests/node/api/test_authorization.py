@@ -80,6 +80,7 @@ REQUESTS = [
     (m.Release(0, SUBSCRIPTION, 0, RUNS, 1, "unstarted"), "consume group t g"),
     (m.Claim(0, SUBSCRIPTION, 0, RUNS, 1), "consume group t g"),
     (m.Recall(0, SUBSCRIPTION, 1), "consume session"),
+    (m.Window(0, SUBSCRIPTION, None, False), "consume session"),
     (m.Unsubscribe(0, SUBSCRIPTION), "consume session"),
     (m.Replay(0, 1, "idle", 0, "offset", None, None, None, False, None, 99), "read topic idle"),
     (m.LocateReplay(0, "idle", 0, "offset", None, None), "read topic idle"),

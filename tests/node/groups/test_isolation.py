@@ -93,6 +93,24 @@ async def test_an_isolated_event_does_not_keep_others_in_a_busy_worker(node, db)
         assert "short0" in fleet.starts
 
 
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_a_worker_goes_on_while_its_long_job_keeps_an_isolated_event_out(node, db, workers):
+    await isolate(node, db, [1])
+    await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
+    await crash(node, 1)
+    async with fleet_of(node) as fleet:
+        for n in range(workers):
+            await fleet.add(concurrency=2)
+            await db.publish_many("t", jobs([30], f"long{n}"))
+            await trio.sleep(0.5)
+        await trio.sleep(3)
+        await db.publish_many("t", jobs([1] * 20 * workers))
+        await trio.sleep(21)
+        assert len(fleet.starts) == 21 * workers
+        await trio.sleep(7)
+        assert "killed0" in fleet.starts
+
+
 async def test_an_isolated_event_goes_to_an_empty_worker(node, db):
     await isolate(node, db, [1])
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)

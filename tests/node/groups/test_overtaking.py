@@ -1,11 +1,16 @@
 """No event waits in a busy worker while others work (I34). Real workers run in virtual time."""
 
+from collections import Counter
+
 import pytest
 import trio
 
+from chronosdb.client.consuming.window import Window
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.wire import messages as m
+from chronosdb.wire import partition_for
 from tests.node.groups.test_keyed import ids, publish
 from tests.support.fleet import LONG_S, fleet_of, jobs
 from tests.support.http_api import Api
@@ -25,7 +30,20 @@ def sent(monkeypatch):
     return counts
 
 
+@pytest.fixture
+def released(monkeypatch):
+    """Workers set no windows, like those of 0.7.0."""
+    monkeypatch.setattr(Subscription, "share", Member.share)
+
+
+@pytest.fixture(params=["present", "released"])
+def any_workers(request):
+    if request.param == "released":
+        request.getfixturevalue("released")
+
+
 @pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
+@pytest.mark.usefixtures("any_workers")
 async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
     async with fleet_of(node) as fleet:
         for _ in range(3):
@@ -35,6 +53,7 @@ async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
         assert fleet.longest_overtaken_s(600) < 1.2
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_long_job(node, db):
     async with fleet_of(node) as fleet:
         await db.publish_many("t", jobs([0.2] * 300, "slow"))
@@ -46,6 +65,7 @@ async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_lon
         assert fleet.starts["401"] - fleet.starts["400"] < 1.5
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:
@@ -58,6 +78,7 @@ async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
         assert len(fleet.starts) == 61
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_an_urgent_event_leaves_a_worker_that_is_busy_with_another_topic(node, db):
     await db.create_topic("urgent")
     async with fleet_of(node) as fleet:
@@ -71,6 +92,7 @@ async def test_an_urgent_event_leaves_a_worker_that_is_busy_with_another_topic(n
             assert f"urgent{n}" in fleet.starts
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
     await db.create_topic("urgent")
     async with fleet_of(node) as fleet:
@@ -83,7 +105,98 @@ async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
         assert sum(name.startswith("urgent") for name in fleet.starts) == 4
 
 
-async def test_busy_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, db, sent):
+@pytest.mark.parametrize("second", range(3, 10))
+async def test_a_lone_urgent_event_goes_to_the_first_worker_that_is_free(node, db, sent, second):
+    await db.create_topic("urgent")
+    async with fleet_of(node) as fleet:
+        for _ in range(4):
+            await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([LONG_S, 10, LONG_S, LONG_S] + [LONG_S] * 4))
+        await trio.sleep(second)
+        sent.clear()
+        await db.publish("urgent", "0", message_id="urgent")
+        await trio.sleep(10)
+        assert fleet.starts["urgent"] == pytest.approx(fleet.starts["1"] + 10, abs=0.1)
+        assert sum(sent) <= 4
+
+
+async def test_an_urgent_event_from_another_node_is_next(nodes):
+    await nodes.topic(partitions=3)
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        await db.create_topic("urgent", 3)
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([2] * 40))
+        await trio.sleep(2.5)
+        for n in range(9):
+            await db.publish("urgent", "0", message_id=f"urgent{n}")
+            await trio.sleep(2)
+            assert f"urgent{n}" in fleet.starts
+
+
+async def test_slow_workers_serve_all_nodes_in_turn(nodes):
+    await nodes.topic(partitions=3)
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await db.publish_many("t", jobs([1] * 150))
+        await trio.sleep(15)
+        started = Counter(partition_for(b"", name.encode(), 3) for name in fleet.starts)
+        assert min(started[partition] for partition in range(3)) >= 7
+
+
+async def test_slow_handlers_of_equal_priority_take_turns(node, db):
+    await db.create_topic("other")
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("other", "t", step=0)
+        await db.publish_many("t", jobs([1] * 50))
+        await db.publish_many("other", jobs([1] * 50, "other"))
+        await trio.sleep(9.5)
+        assert 9 <= sum(name.startswith("other") for name in fleet.starts) <= 11
+
+
+async def test_a_node_that_does_not_answer_delays_a_less_urgent_event_once(node, db, monkeypatch):
+    await db.create_topic("urgent")
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("urgent", "t")
+        monkeypatch.setattr(Window, "_answered", lambda *_: None)
+        await db.publish_many("t", jobs([1] * 20))
+        await trio.sleep(10)
+        assert len(fleet.starts) == 20
+
+
+async def test_an_event_that_comes_back_has_used_no_rate(node, db):
+    async with fleet_of(node) as fleet:
+        await db.create_group("t", "g")
+        await db.update_group("t", "g", rate=0.01)
+        async with db.consume("t", group="g", mode="shared"):
+            await db.publish_many("t", jobs([0]))
+            await trio.sleep(1)
+            await db.pause_group("t", "g")
+            await trio.sleep(1)
+        await fleet.add()
+        await db.resume_group("t", "g")
+        await trio.sleep(1)
+        assert "0" in fleet.starts
+
+
+async def test_a_backlog_in_one_partition_gets_at_most_its_turns_and_half_the_rest(node, db):
+    await db.create_topic("wide", 2)
+    keys = {partition_for(key.encode(), b"", 2): key for key in "abcdef"}
+    async with fleet_of(node) as fleet:
+        for _ in range(2):
+            await fleet.add("wide")
+        await db.publish_many("wide", jobs([1] * 99, "old", key=keys[0]))
+        await trio.sleep(2.5)
+        await db.publish_many("wide", jobs([1] * 99, "new", key=keys[1]))
+        await trio.sleep(20)
+        assert 10 <= sum(name.startswith("new") for name in fleet.starts) < 20
+
+
+@pytest.mark.usefixtures("released")
+async def test_released_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, db, sent):
     """Otherwise it could be with the wrong worker whenever jobs of whole seconds end."""
     await db.create_topic("urgent")
     async with fleet_of(node) as fleet:
@@ -101,6 +214,7 @@ async def test_busy_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, db, 
         assert len(moves) > 2
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_nothing_moves_while_all_workers_are_in_long_jobs(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(3):
@@ -141,6 +255,7 @@ async def test_a_worker_with_many_credits_gets_them_at_once(node, db, sent):
         assert len(sent) < 5
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_a_worker_with_many_credits_hands_back_what_waits_behind_a_long_job(node, db):
     async with fleet_of(node) as fleet:
         for _ in range(2):

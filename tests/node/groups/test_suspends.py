@@ -85,7 +85,7 @@ async def test_later_events_need_no_claim(db, machine, events):
     for _ in range(2):
         await (await anext(events)).ack()
     await db.publish("t", b"")
-    assert not (await anext(events))._chunk.suspicion
+    assert not (await anext(events))._chunk.needs
 
 
 async def test_an_event_that_was_taken_back_in_a_freeze_starts_once(db, events, monkeypatch):

@@ -19,6 +19,7 @@ from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.consuming.suspends import Suspends
+from chronosdb.client.consuming.window import Window
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
@@ -98,6 +99,8 @@ class Attachment:
         #: Announces to the node which events are about to start. None if the subscription has no
         #: `slots`, or the node is too old.
         self.starts: Starts | None = None
+        #: None unless the node has sent `Sharing`.
+        self.window: Window | None = None
         self.permits = Permits(connection, subscription)
         #: How long the delivery that is being read has waited since the node sent it.
         self.age_s = 0.0
@@ -115,6 +118,11 @@ class Attachment:
     def is_live(self) -> bool:
         """Whether the node still knows the subscription, as far as the client can tell."""
         return not (self.detached or self.connection.lost.is_set())
+
+    @property
+    def received(self) -> int:
+        """The number of events that have arrived, if the subscription has `slots`."""
+        return 0 if self.starts is None else self.starts.received
 
     def subscribe(
         self,
@@ -153,6 +161,7 @@ class Attachment:
                 slots=options.slots,
                 reserves=options.reserves,
                 permits=self.connection.welcome.feature_level >= m.EndPermits.level,
+                windows=options.slots > 0,
             )
         )
 
@@ -300,6 +309,11 @@ class Attachment:
         if self.cooperative and not self.idle:
             self.idle = True
             self.connection.send_one_way(lambda: m.Idle(self.subscription))
+
+    def set_window(self, room: int | None, *, is_idle: bool) -> None:
+        """Let the node send `room` more events, if it takes windows; see `Window.set`."""
+        if self.window is not None and self.window.set(room, self.received, is_idle=is_idle):
+            self.idle = is_idle
 
     def _make_credit(self) -> m.Credit:
         """Build a Credit message from everything granted and freed since the previous one."""

@@ -14,7 +14,7 @@ from chronosdb.client.consuming.activity import ActivityTracker
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
-from chronosdb.client.consuming.isolation import IsolationLock
+from chronosdb.client.consuming.isolation import IsolationLock, Offers
 from chronosdb.client.consuming.leases import Leases
 from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, runs_of
@@ -91,6 +91,11 @@ class Inbox:
         #: Called when credits became free without an action of the application, to grant them
         #: again.
         self.on_freed: Callable[[], None] = lambda: None
+        #: While a worker sets windows: fires when they may be out of date.
+        self.outdated: Signal | None = None
+        #: Whether an event that must run alone may be handed back. Later ones then overtake it.
+        self.may_put_off = False
+        self._offers = Offers()
 
     @property
     def closed(self) -> bool:
@@ -106,6 +111,11 @@ class Inbox:
         self._moved = set(filter(Chunk.waits_for_slot, self._moved))
         is_behind = self._moved or any(map(Chunk.waits_for_slot, self.leases))
         return not is_behind and self.has_free_slot()
+
+    def outdate_windows(self) -> None:
+        """Have the worker look at its windows again, if it sets any."""
+        if self.outdated is not None:
+            self.outdated.fire()
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
@@ -181,11 +191,14 @@ class Inbox:
         chunk.release(unsettled, cause)
         self.settle([Slice(chunk, *run) for run in runs_of(unsettled)])
 
-    def release_buffer(self) -> None:
-        """Return all buffered events to the group."""
+    def release_buffer(self, keep: int = 0) -> None:
+        """Return the buffered events to the group, except the first `keep`."""
         for chunk in list(self._chunks):
-            self._release_from(chunk, chunk.handed)
+            kept = min(keep, chunk.end - chunk.handed)
+            keep -= kept
+            self._release_from(chunk, chunk.handed + kept)
         self._notify()
+        self.on_freed()
 
     def share(self, partition: int, *, keep_half: bool) -> None:
         """Return a partition's buffered and movable events to the group: all, or the newer half."""
@@ -332,6 +345,8 @@ class Inbox:
                     break
             chunk.check_for_suspend()
             if chunk.needs and (stop := self._isolate(chunk, start, stop)) == start:
+                if self._put_off(chunk, now_s):
+                    continue
                 break
             if starts is not None:
                 starts.started = chunk.number + stop
@@ -438,6 +453,18 @@ class Inbox:
         self._isolated = Slice(chunk, start, start + 1)
         return start + 1
 
+    def _put_off(self, chunk: Chunk, now_s: float) -> bool:
+        """Hand back the next event, which must run alone, if it is too early to make room for it."""
+        if not self.may_put_off or chunk.attachment.window is None:
+            return False
+        index = chunk.handed
+        offered_s = self._offers.first_s(chunk.source, chunk.positions[index], now_s)
+        if all(at_s > offered_s for held in self.leases for at_s, _ in held.running_since()):
+            return False
+        self._hand_out(chunk, index + 1, now_s)
+        self.release(chunk, (index,), "unstarted")
+        return True
+
     def _end_isolation(self) -> None:
         if self._isolated is not None:
             self._isolated = None
@@ -472,6 +499,8 @@ class Inbox:
         """Free the credits of `count` events that have left the buffer and are no longer open."""
         self.credits.settle(chunk.account, count)
         self.leases.check(chunk)
+        if self.outdated is not None:
+            self.outdated.fire()
         if not self.credits.held:
             if self._isolated is not None:
                 self._isolated_changed.fire()

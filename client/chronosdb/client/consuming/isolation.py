@@ -1,8 +1,30 @@
-"""The lock that keeps events suspected of crashing a process from running at the same time."""
+"""How a consumer makes room for an event that is suspected of crashing processes, and runs alone."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
+
+from chronosdb.client.consuming.attachment import Source
+
+_OFFERS_MAX: Final = 4096
+
+
+class Offers:
+    """When each isolated event first found this consumer busy.
+
+    The event cannot start before the jobs have ended that were running then, which may take hours.
+    Until then the consumer hands it back, and starts others. Only afterwards does it stop for it.
+    """
+
+    def __init__(self) -> None:
+        self._first_s: dict[tuple[Source, int], float] = {}
+
+    def first_s(self, source: Source, position: int, now_s: float) -> float:
+        """Note that an event is offered, and return when it first was."""
+        if len(self._first_s) > _OFFERS_MAX:
+            del self._first_s[next(iter(self._first_s))]
+        return self._first_s.setdefault((source, position), now_s)
 
 
 class IsolationLock:

@@ -22,6 +22,7 @@ from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
 from chronosdb.client.consuming.node_subscription import NodeSubscription
 from chronosdb.client.consuming.resuming import Resumer
+from chronosdb.client.consuming.windows import Windows
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import CLUSTER_QUIET_S
 from chronosdb.client.network.future import ResponseFuture
@@ -76,6 +77,8 @@ class Membership:
         self._starved = Signal()
         self.acks = BackgroundAcks(self.attached)
         self.resumer = Resumer(inbox, self.acks, self._attachments)
+        self.windows = Windows(inbox, self._attachments)
+        inbox.may_put_off = options.mode != "ordered"
         inbox.on_freed = self.return_credits
         inbox.activity.on_return = self._changed.fire
 

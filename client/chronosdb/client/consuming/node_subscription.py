@@ -14,6 +14,7 @@ from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.client.consuming.runs import decode_runs
 from chronosdb.client.consuming.starts import Starts
+from chronosdb.client.consuming.window import Window
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Push
 from chronosdb.client.network.future import ResponseFuture
@@ -176,6 +177,13 @@ class NodeSubscription:
                 # The attempts are two bytes each, so this counts the events.
                 starts.received += len(message.attempts) // 2
                 starts.note_delivery(age_s)
+            self._inbox.outdate_windows()
+        elif isinstance(message, m.Sharing):
+            changed = self._inbox.outdate_windows
+            window = attachment.window or Window(attachment.connection, self._number, changed)
+            window.is_shared = message.is_shared
+            attachment.window = window
+            changed()
         elif isinstance(message, m.TakenBack):
             self._drop_taken_back(attachment, message.first)
         elif isinstance(message, m.Inquire) and message.stop:

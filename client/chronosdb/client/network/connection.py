@@ -60,7 +60,7 @@ LOAN_PAUSE_S: Final = 0.1
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
 #: The messages that a node sends to a subscription without being asked.
-Push: TypeAlias = m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack
+Push: TypeAlias = m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack | m.Sharing
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
 Sink: TypeAlias = Callable[[Push], None]
 
@@ -432,7 +432,14 @@ class Connection:
     def _dispatch(self, message: m.Message) -> None:
         """Pass a received message to the subscription, replay or request that it belongs to."""
         match message:
-            case m.Deliver() | m.Reclaim() | m.Inquire() | m.AskLeases() | m.TakenBack():
+            case (
+                m.Deliver()
+                | m.Reclaim()
+                | m.Inquire()
+                | m.AskLeases()
+                | m.TakenBack()
+                | m.Sharing()
+            ):
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):
                     sink(message)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final, Self
 
 import anyio
@@ -34,11 +34,19 @@ class Intake:
         #: Invariant: while tasks are parked, another one is receiving or waking.
         self._parked: list[anyio.Event] = []
         self._receiving = self._waking = False
+        #: The number of tasks that wait for an event, and how often any has asked for one.
+        self.waiting = self.asked = 0
+        #: Called whenever a task begins to wait, and when one has got its event.
+        self.on_free: Callable[[], None] = lambda: None
+        self.on_start: Callable[[], None] = lambda: None
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Delivery:
+        self.waiting += 1
+        self.asked += 1
+        self.on_free()
         while self._receiving:
             self._parked.append(turn := anyio.Event())
             await turn.wait()
@@ -48,6 +56,8 @@ class Intake:
             return await (anext(self._events) if self._rate is None else self._paced(self._rate))
         finally:
             self._receiving = False
+            self.waiting -= 1
+            self.on_start()
             if self._parked and not self._waking:
                 self._waking = True
                 self._parked.pop().set()

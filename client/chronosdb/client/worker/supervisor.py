@@ -17,11 +17,13 @@ from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.joining import join_group
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
 from chronosdb.client.worker.asyncio_slot import AsyncioSlot
 from chronosdb.client.worker.consumer import Consumer, WorkerStuck, log
+from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.signature import is_async
@@ -182,12 +184,17 @@ class Supervisor:
             background_tasks() as timers,
             anyio.create_task_group() as tasks,
         ):
+            shared = self._turns and Demand(self._turns.changed)
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
                 subscription.supervised = True
                 lane = (
                     None if self._turns is None else HandlerLane(self._turns, handler, subscription)
                 )
                 events = Intake(lane or subscription, handler.rate, self._stopping)
+                demand = shared or Demand(Signal())
+                demand.add(handler, subscription, events, lane)
+                if not shared or handler is handlers[0]:
+                    timers.start_soon(demand.run)
                 awaits = self._has_async_middleware or not handler.threaded
                 kind = AsyncioSlot if self._on_asyncio and awaits else Slot
                 new_slot = partial(

@@ -5,7 +5,8 @@ turn while it has a buffered event. Each of the handler's tasks has a `Seat`, wh
 during the call.
 
 An event is taken only once its call can start. Until then it stays in the buffer, where it uses no
-attempt and can move to an idle member.
+attempt and can move to an idle member. A slow handler has no buffer, and asks its nodes for an event
+when a turn becomes free (`demand.py`). The lanes behind it wait for the answer.
 """
 
 from __future__ import annotations
@@ -17,7 +18,6 @@ from typing import Final, Self
 import anyio
 
 from chronosdb.client.consuming.delivery import Delivery
-from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.worker.handler import Handler
@@ -32,13 +32,11 @@ class Turns:
 
     def __init__(self, limit: int) -> None:
         self.free = limit
-        #: The place of each waiting lane, as (negated priority, arrival number). The lowest is
-        #: first.
+        #: The lanes that have a buffered event, with their places.
         self.line: dict[HandlerLane, tuple[int, int]] = {}
-        self.arrivals = count()
+        self.numbers = count()
         self.changed = Signal()
-        #: The buffers of all lanes.
-        self.inboxes: list[Inbox] = []
+        self.lanes: list[HandlerLane] = []
 
 
 class HandlerLane:
@@ -55,7 +53,16 @@ class HandlerLane:
         self._inbox = events._inbox  # noqa: SLF001 - not part of the public API
         self._running = 0
         self._inbox.has_free_slot = lambda: turns.free > 0
-        turns.inboxes.append(self._inbox)
+        self._windows = events._membership.windows  # noqa: SLF001
+        #: The lowest is first: by priority, and then by when the lane last took a turn.
+        self._place = -handler.priority, next(turns.numbers)
+        self._is_taking = self._is_blocked = False
+        turns.lanes.append(self)
+
+    @property
+    def free_turns(self) -> int:
+        """The number of turns that this handler could use now."""
+        return self._turns.free + self._is_taking
 
     def __aiter__(self) -> Self:
         return self
@@ -80,7 +87,9 @@ class HandlerLane:
             if inbox.closed:
                 raise StopAsyncIteration
             if inbox.credits.buffered:
+                self._is_blocked = True
                 await anyio.sleep(_BLOCKED_S)
+                self._is_blocked = False
 
     def end_turn(self) -> None:
         """Give back the turn of a finished call.
@@ -92,8 +101,8 @@ class HandlerLane:
         self._turns.free += 1
         self._turns.changed.fire()
         if self._turns.free == 1:
-            for inbox in self._turns.inboxes:
-                inbox.maybe_idle.set()
+            for lane in self._turns.lanes:
+                lane._inbox.maybe_idle.set()  # noqa: SLF001
 
     async def _wait_for_turn(self) -> None:
         """Wait until this lane is first in line and a turn is free, or the subscription closes."""
@@ -101,12 +110,23 @@ class HandlerLane:
         inbox = self._inbox
         inbox.waiting += 1  # Otherwise a long wait would look like a stalled application.
         try:
-            while not (
-                inbox.closed or (turns.free > 0 and turns.line[self] == min(turns.line.values()))
-            ):
+            while not (inbox.closed or (turns.free > 0 and self._is_first())):
                 await turns.changed.wait()
         finally:
             inbox.waiting -= 1
+
+    def _is_first(self) -> bool:
+        turns = self._turns
+        if self._place != min(turns.line.values()):
+            return False
+        return not any(lane._precedes(self._place) for lane in turns.lanes)  # noqa: SLF001
+
+    def _precedes(self, place: tuple[int, int]) -> bool:
+        """Tell whether this lane is slow, and about to join the line ahead of `place`."""
+        if self._inbox.outdated is None or self._place >= place or self._is_blocked:
+            return False
+        has_task = self._running < self._handler.concurrency and not self._inbox.closed
+        return has_task and (self._inbox.credits.buffered > 0 or self._windows.is_asking)
 
     async def _take(self) -> Delivery | None:
         """Take a turn and a buffered event. If no event can start, give the turn back.
@@ -116,10 +136,13 @@ class HandlerLane:
         """
         self._running += 1
         self._turns.free -= 1
+        self._place = -self._handler.priority, next(self._turns.numbers)
+        self._is_taking = True
         event = None
         try:
             event = await self._events.receive(0)
         finally:
+            self._is_taking = False
             if event is None:
                 self.end_turn()
         return event
@@ -134,7 +157,7 @@ class HandlerLane:
             self._join_line()
 
     def _join_line(self) -> None:
-        self._turns.line[self] = -self._handler.priority, next(self._turns.arrivals)
+        self._turns.line[self] = self._place
 
 
 class Seat:

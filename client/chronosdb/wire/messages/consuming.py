@@ -87,6 +87,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     reserves: bool = False
     #: Whether the client takes permits; see `DeliverSuspects`.
     permits: bool = False
+    #: Whether the client is to be sent `Sharing`. Nodes before 0.8.0 ignore this.
+    windows: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -414,3 +416,25 @@ class EndPermits(Message, frozen=True, array_like=True, tag=620):
     runs: memoryview
     since_ms: Millis
     were_used: bool
+
+
+class Sharing(Message, frozen=True, array_like=True, tag=670):
+    """Tell a client with `windows` whether other members receive the same partitions.
+
+    It is sent when the client joins, and after each change. It also shows that the node takes `Window`.
+    """
+
+    subscription: SubscriptionId
+    is_shared: bool
+
+
+class Window(Request[Done], frozen=True, array_like=True, tag=671):
+    """Limit deliveries to the events below the number `until`, as `Starting` numbers them.
+
+    This replaces the node's estimate of what the client can start soon, until `until` is None again.
+    `is_idle` stands for `Idle`. The response follows the deliveries of any events that were waiting.
+    """
+
+    subscription: SubscriptionId
+    until: Count | None
+    is_idle: bool

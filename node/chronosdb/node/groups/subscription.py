@@ -25,7 +25,9 @@ from chronosdb.wire.messages import (
     Closing,
     Deliver,
     Inquire,
+    Message,
     Reclaim,
+    Sharing,
     Subscribe,
     TakenBack,
     WorkerInfo,
@@ -33,6 +35,9 @@ from chronosdb.wire.messages import (
 
 #: How long a client may take to say what its buffer holds.
 _INQUIRY_S: Final = 0.5
+#: How long the response to a `Window` waits for events that are being read, and how often it looks.
+_WINDOW_S: Final = 0.1
+_LOOK_S: Final = 0.002
 
 #: The frame size while the node's output budget is tight: a consumer may never read the frame.
 _SMALL_FRAME_BYTES: Final = 32 * 1024
@@ -58,7 +63,7 @@ class Subscription(Member):
         member_id: int,
         request: Subscribe,
         client: str,
-        send: Callable[[Deliver | Reclaim | Inquire | AskLeases | TakenBack | Closing], None],
+        send: Callable[[Message], None],
         has_capacity: Callable[[], bool],
         *,
         monotonic_ms: Callable[[], int],
@@ -98,6 +103,7 @@ class Subscription(Member):
         self.slots = _slots(request)
         self._is_assumed = request.slots is None
         self.reserves = request.reserves
+        self.has_windows = request.windows and bool(request.slots)
         self.takes_permits = request.permits and not request.reserves
         #: None unless the client announces its starts.
         self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
@@ -157,8 +163,8 @@ class Subscription(Member):
         self.sent += count
         self._bytes -= (nbytes := len(message.batch))
         self._few = _SMALL_FRAME_BYTES * count // nbytes
-        if self.idle and self.slots is not None:
-            self.slots.begin_delivery(self._monotonic_ms())
+        if self.slots is not None:
+            self.slots.begin_delivery(count, self._monotonic_ms(), is_idle=self.idle)
         if self._unstarted is not None:
             self._unstarted.add(message, count)
         self.idle = False
@@ -184,6 +190,30 @@ class Subscription(Member):
         self.idle = True
         self.go_on()
         self.wake()
+
+    @override
+    def share(self, *, is_shared: bool) -> None:
+        super().share(is_shared=is_shared)
+        if self.has_windows and not self.gone:
+            self._send(Sharing(self.subscription, is_shared))
+
+    def set_window(self, until: int | None, *, is_idle: bool) -> None:
+        """Send no events from the number `until` on, or with None, go by the client's speed."""
+        if self.slots is not None:
+            self.slots.declare(None if until is None else until - self.sent)
+            self.idle = is_idle
+            self.wake()
+
+    def is_owed_events(self) -> bool:
+        """Tell whether the member has room for events that are about to be delivered."""
+        waiting = (one.deliveries.has_work(self.group) for one in self.partitions)
+        return not self.gone and self.capacity() > 0 and any(waiting)
+
+    async def wait_until_served(self) -> None:
+        """Wait briefly until the events that were waiting have gone to this member, or to others."""
+        with trio.move_on_after(_WINDOW_S):
+            while self.is_owed_events():  # noqa: ASYNC110 - a read, a rate or a rival can end it
+                await trio.sleep(_LOOK_S)
 
     def note_ack(self, *, is_like_worker: bool) -> None:
         """Tell a worker from a consumer of batches, if its library is too old to declare slots.

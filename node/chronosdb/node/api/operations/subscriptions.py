@@ -233,6 +233,23 @@ class SubscriptionOperations(BaseSession):
         if (member := self._subscriptions.get(subscription)) is not None:
             member.report_idle()
 
+    @operation(Action.CONSUME, on_session, m.Window)
+    async def submit_window(
+        self, subscription: int, until: int | None, *, is_idle: bool, done: Done[None]
+    ) -> Work | None:
+        """Limit a subscription's deliveries, and call `done` once it has the waiting events."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.set_window(until, is_idle=is_idle)
+            if member.is_owed_events():
+
+                async def serve() -> None:
+                    await member.wait_until_served()
+                    done(None)
+
+                return serve
+        done(None)
+        return None
+
     @operation(Action.CONSUME, on_session, m.Starting)
     def announce_starts(
         self, subscription: int, started: int, announced: int, *, confirms: bool = False

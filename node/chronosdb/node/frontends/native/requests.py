@@ -36,6 +36,7 @@ _PIPELINED: Final[dict[type, _Operation]] = {
     m.Get: Session.submit_get,
     m.Change: Session.submit_change,
     m.Nack: Session.submit_nack,
+    m.Window: Session.submit_window,
 }
 #: Any other request is served, in a task of its own, by the first operation that declares it.
 _DECLARED: Final[dict[type, _Operation]] = {

@@ -37,6 +37,7 @@ def ack_attempts(
             writes.append(written)
     return writes
 
+
 def delay_of_at_least(group: Group, position: int, least_ms: int) -> int | None:
     """Return the `delay_ms` for a nack that asks for the backoff, but at least `least_ms`.
 
@@ -49,4 +50,3 @@ def delay_of_at_least(group: Group, position: int, least_ms: int) -> int | None:
     if least_ms <= backoff_ms * (1 - policy.jitter):
         return None
     return max(least_ms, backoff_ms)
-

@@ -38,7 +38,7 @@ class Gate:
         #: For the task that renews the share: whether it runs, and what ends its wait.
         self.is_renewing = False
         self.changed = Signal()
-        self._slots = self._spare = self._tokens = 0
+        self._slots = self._spare = self._tokens = self._refunded = 0
         self._until_s = -math.inf
         #: Whether the share is less than was asked for, so that asking early is of no use.
         self._is_short = False
@@ -109,6 +109,12 @@ class Gate:
         self._holders[queue] = None
         self._tokens -= count
 
+    def refund(self, count: int) -> None:
+        """Return the tokens of events that have come back unstarted to the group's quota."""
+        if count and self.limits.rate is not None:
+            self._refunded += count
+            self._on_demand(self)
+
     def review(self) -> None:
         """Pass free slots on to a waiting queue, or else to other nodes. Call after each turn.
 
@@ -123,8 +129,8 @@ class Gate:
     def surrender(self) -> Demand:
         """Give up the share, and return the demand for the next one."""
         wanted = sum(count for count, _ in self._waiting.values())
-        unused = self._tokens if self._tokens < UNLIMITED // 2 else 0
-        self._tokens = 0
+        unused = self._refunded + (self._tokens if self._tokens < UNLIMITED // 2 else 0)
+        self._tokens = self._refunded = 0
         self._until_s = -math.inf
         self.changed.raised = False
         return Demand(self._leased(), wanted, unused)

@@ -6,10 +6,12 @@ that field `since_ms`. A request with an outdated generation has no effect.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Final, TypeAlias
 
 from chronosdb.node.partition.delivering import isolation
@@ -50,6 +52,7 @@ from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
 
 #: One turn begins to admit at most this many new members; see `Grace.admit`.
 _ADMISSIONS: Final = 64
+_ARRIVALS: Final = 256
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
 #: Before a transaction is written, its leases are extended to last at least this long, or one ack
@@ -130,6 +133,8 @@ class Group:
     grace_rules: GraceRules
     led_ms: int
     _grace: Grace | None = None
+    #: While it waits for members: the partition's end positions, and when each was first seen.
+    _arrivals: list[tuple[int, float]] = field(default_factory=list)
 
     @property
     def grace(self) -> Grace:
@@ -248,7 +253,19 @@ class Group:
         if served and (self.fills_only_slots or (self.slot_keeper and self.pool.sole is None)):
             self.host.wake()  # The next turn starts to wait, after the other partitions have.
             return
-        self.pool.when_ready(self.host.wake)
+        self.pool.when_ready(self.host.wake, self._waiting_since_ms())
+
+    def _waiting_since_ms(self) -> float:
+        """Return about when the next event began to wait. A fair group only takes turns."""
+        end = self.host.committer.end_position
+        unsent = self.queue.lag(end) - self.queue.leased
+        arrivals = self._arrivals
+        del arrivals[: bisect_right(arrivals, (end - unsent, inf))]
+        if not unsent or self.rules.queue is FairQueue:
+            return inf
+        if not arrivals or (arrivals[-1][0] < end and len(arrivals) < _ARRIVALS):
+            arrivals.append((end, self.host.clock.monotonic_ms()))
+        return arrivals[0][1]
 
     def lease(
         self, member: Member, limit: int, end: int, now: Instant, lease_ms: int
@@ -492,9 +509,13 @@ class Group:
                 unit = self.host.unit()
                 failures = self.leases.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
                 self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
-            else:
-                counts = True if cause == "interrupted" else None
-                self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
+                continue
+            if cause == "unstarted" and member.has_windows and not self.rules.is_ordered:
+                isolation.put_off(self.queue, member, run, attempt, now_ms)
+            counts = True if cause == "interrupted" else None
+            self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
+        if cause == "unstarted":
+            self._refund(member, held)
         if member.slots is not None:
             member.slots.slow_down(held - self.queue.in_flight(member.id))
         member.idle = False
@@ -504,9 +525,16 @@ class Group:
     def requeue_unstarted(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
         """Requeue events that are known not to have started, keeping their attempt number."""
         now_ms = self.host.clock.now_ms()
+        held = self.queue.in_flight(member.id)
         for run in runs:
             self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
+        self._refund(member, held)
         self.host.wake()
+
+    def _refund(self, member: Member, held: int) -> None:
+        """Give the rate back for those of a member's `held` events that it has just returned."""
+        if self.gate is not None:
+            self.gate.refund(held - self.queue.in_flight(member.id))
 
     def claim(
         self, member: Member, runs: Sequence[Run], attempt: int, generation: int

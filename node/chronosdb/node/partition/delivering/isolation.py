@@ -64,6 +64,14 @@ def place(
     return [Grant(start, start + 1, attempt)]
 
 
+def put_off(queue: GroupQueue, member: Member, run: Run, attempt: int, now_ms: int) -> None:
+    """Delay the isolated events that a busy worker has handed back, so that it gets others."""
+    for start, stop, level in queue.suspects.split(*run):
+        if level is Suspicion.ISOLATED:
+            due_ms = now_ms + _RETRY_MS
+            queue.requeue(start, stop, member.id, attempt, now_ms=due_ms, counts_attempt=None)
+
+
 def alone_ms(queue: GroupQueue, positions: Sequence[int]) -> int:
     """Return for how long a frame's isolated events must run alone, or 0 if until they end."""
     times = [queue.suspects.alone_ms(position) for position in positions]

@@ -66,6 +66,8 @@ class Member(Protocol):
     reserves: bool = False
     #: Whether it can start events under permits; see `KeyLimiter`.
     takes_permits: bool = False
+    #: Whether it says how many events it can start, and puts off those that must run alone.
+    has_windows: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
     #: The number of events that it has been sent.

@@ -25,18 +25,16 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.isolation import is_making_room
 from chronosdb.node.partition.delivering.members import Member, Need
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.slots import OPEN, RESTING, Slots
+from chronosdb.node.partition.delivering.slots import PROBING, RESTING, Slots
 from chronosdb.sched import GroupQueue
 
 #: How long a delivery may wait. One delivery of a member is watched at a time, so the next one can
 #: wait twice as long.
 _WAIT_MS: Final = 450
 _REVIEW_MS: Final = 50
-#: An event goes back and forth between stuck members. At a fixed pace, it could miss each of them
-#: whenever that finishes a job. So they keep it for a random time: after the least, each review
-#: has this chance of moving it.
-_STUCK_WAIT_MS: Final = 150
-_MOVE_CHANCE: Final = 0.2
+#: An event goes back and forth between stuck members that have no windows. At a fixed pace, it could
+#: miss each of them whenever that finishes a job. So successive deliveries stay for these times.
+_STUCK_WAITS_MS: Final = (150, 450, 250, 350, 200, 450, 300)
 
 
 class _Delivery(NamedTuple):
@@ -149,7 +147,9 @@ class OvertakingWatch:
             buffer.watched = buffer.latest
             buffer.later = 0
         watched = buffer.watched
-        if not self._has_waited(slots, now_ms - watched.at_ms) or is_making_room(pool, member):
+        waits_ms = _STUCK_WAITS_MS if slots.state is PROBING else (_WAIT_MS,)
+        wait_ms = waits_ms[watched.number % len(waits_ms)]
+        if now_ms < watched.at_ms + wait_ms or is_making_room(pool, member):
             return
         if (
             pool.started > watched.number
@@ -157,11 +157,6 @@ class OvertakingWatch:
             or pool.has_other(member)
         ):
             self._take_back(buffer, held, now_ms)
-
-    def _has_waited(self, slots: Slots, waited_ms: int) -> bool:
-        if slots.state is OPEN or not _STUCK_WAIT_MS <= waited_ms < _WAIT_MS:
-            return waited_ms >= _WAIT_MS
-        return self._host.unit() < _MOVE_CHANCE
 
     def _take_back(self, buffer: _Buffer, held: int, now_ms: int) -> None:
         """Take a member's buffer, but leave a quick member enough to go on with."""

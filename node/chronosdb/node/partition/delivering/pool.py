@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
+from math import inf
 
 from chronosdb.node.partition.delivering.members import Member
 
@@ -27,8 +28,9 @@ class Pool:
         self._idle: OrderedDict[int, Member] = OrderedDict()
         #: The polled members, by id. All pulls of a group share one.
         self._polled: dict[int, Member] = {}
-        #: The callbacks of the partitions that wait for a member with capacity, as an ordered set.
-        self._waiting: dict[Callable[[], None], None] = {}
+        #: The callbacks of the partitions that wait for a member with capacity, in order of arrival,
+        #: each with the time since when its next event has waited.
+        self._waiting: dict[Callable[[], None], float] = {}
         #: How often a member has reported that it has finished events.
         self.finished = 0
         #: The number of the latest delivery, and of the latest that is known to have started.
@@ -66,19 +68,25 @@ class Pool:
             self.sole.wake()
 
     def offer(self, member: Member) -> None:
-        """Note that a member may have capacity or be idle, and wake the waiting partitions."""
+        """Note that a member may have capacity or be idle, and wake the waiting partitions.
+
+        They take turns, so that none waits for another's backlog. Turns alone would make the events
+        of a busier partition wait far longer, so every other delivery goes to the oldest event.
+        """
         if self.sole is None:
             self._ready[member.id] = member
             if member.idle:
                 self._idle[member.id] = member
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
+            if self.delivered % 2:
+                min(waiting, key=waiting.__getitem__)()
             for wake in waiting:
                 wake()
 
-    def when_ready(self, wake: Callable[[], None]) -> None:
+    def when_ready(self, wake: Callable[[], None], since_ms: float = inf) -> None:
         """Call `wake` once, at the next `offer`."""
-        self._waiting[wake] = None
+        self._waiting[wake] = since_ms
 
     def forget(self, wake: Callable[[], None]) -> None:
         """Undo `when_ready`."""

@@ -40,13 +40,16 @@ class State(Enum):
     RESTING = auto()
     #: After a rest, it is sent one event, which waits for its next free handler.
     PROBING = auto()
+    #: The member itself says how many more it can start; see `wire.messages.Window`.
+    DECLARED = auto()
 
 
-OPEN, RESTING, PROBING = State
+OPEN, RESTING, PROBING, DECLARED = State
 _TRANSITIONS: Final[Mapping[State, tuple[State, ...]]] = {
-    OPEN: (RESTING,),
-    RESTING: (OPEN, RESTING, PROBING),
-    PROBING: (OPEN, RESTING),
+    OPEN: (OPEN, RESTING, DECLARED),
+    RESTING: (OPEN, RESTING, PROBING, DECLARED),
+    PROBING: (OPEN, RESTING, DECLARED),
+    DECLARED: (OPEN, DECLARED),
 }
 
 
@@ -67,7 +70,7 @@ class Slots:
         self.is_shared = False
         self.held = 0
         self._is_enforced = False
-        #: While it is probing, the most that it may hold.
+        #: The most that it may hold while it is probing, or the rest of its declared window.
         self._cap = 0
         #: How often in a row it has been stuck for a whole rest.
         self._rests = 0
@@ -91,6 +94,8 @@ class Slots:
 
         A member that is idle although it is at its limit may be sent as many again as it holds.
         """
+        if self.state is DECLARED:
+            return self._cap
         if self.state is not OPEN:
             return max(0, min(self._limit(now_ms), self._cap) - self.held)
         room = self._limit(now_ms) - self.held
@@ -115,7 +120,8 @@ class Slots:
 
     def rest(self) -> None:
         """Send the member nothing for now, because it is stuck."""
-        self._enter(RESTING, 0)
+        if self.state is not DECLARED:
+            self._enter(RESTING, 0)
 
     def probe(self, *, has_rested: bool) -> None:
         """End a rest, early unless it `has_rested` for the whole time."""
@@ -124,11 +130,15 @@ class Slots:
 
     def go_on(self) -> bool:
         """Stop taking the member to be stuck, and return whether it was."""
-        if self.state is OPEN:
+        if self.state is OPEN or self.state is DECLARED:
             return False
-        self._rests = 0
-        self._enter(OPEN, 0)
+        self.declare(None)
         return True
+
+    def declare(self, room: int | None) -> None:
+        """Let the member be sent `room` more events, or with None, go by its speed again."""
+        self._rests = 0
+        self._enter(OPEN if room is None else DECLARED, max(0, room or 0))
 
     def add(self, count: int) -> None:
         """Count new leases. A negative count is for leases that no longer belong to this node."""
@@ -136,16 +146,17 @@ class Slots:
 
     def has_surplus(self, now_ms: float) -> bool:
         """Tell whether the member may hold events that it will not start soon."""
+        if self.state is DECLARED:
+            return False
         if self._recently_ended(now_ms):
             return self.held > 2 * self._limit(now_ms)
         return self.held > self.least
 
-    def begin_delivery(self, now_ms: float) -> None:
-        """Note that an idle member is being sent events.
-
-        If it is idle at its limit, it has more slots than we assumed, so the estimate doubles.
-        """
-        if self.is_limiting and self.held >= self._limit(now_ms):
+    def begin_delivery(self, count: int, now_ms: float, *, is_idle: bool) -> None:
+        """Note a delivery. A member that is idle at its limit has more slots than we assumed."""
+        if self.state is DECLARED:
+            self._cap = max(0, self._cap - count)
+        elif is_idle and self.is_limiting and self.held >= self._limit(now_ms):
             self._count = 2 * self.held
 
     def end(self, count: int, now_ms: float) -> None:

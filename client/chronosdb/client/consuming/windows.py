@@ -1,0 +1,54 @@
+"""Tells the nodes how many more events a busy worker can start.
+
+A node only estimates that, from the worker's speed in one topic. It cannot see the worker's other
+topics and nodes. So a worker in long jobs sets a *window* on each node; see `wire.messages.Window`.
+While it is busy the window is closed, and events wait in the node for whichever worker is free first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from chronosdb.client.consuming.attachment import Attachment
+from chronosdb.client.consuming.inbox import Inbox
+
+
+class Windows:
+    """A subscription's windows on all its nodes."""
+
+    def __init__(self, inbox: Inbox, attachments: Callable[[], list[Attachment]]) -> None:
+        self._inbox = inbox
+        self._attachments = attachments
+        #: Counts the openings, to choose the node that is asked first.
+        self._turn = 0
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether any node may be about to send events that have waited for a free slot."""
+        return any(one.window.is_asking(one.received) for one in self._attachments() if one.window)
+
+    def set(self, wanted: int | None, *, is_idle: bool) -> None:
+        """Buffer `wanted` events, and hand back a surplus. With None, the nodes decide.
+
+        They also do for an only member, whose buffer delays nobody, and if any of them is too old.
+        """
+        nodes = [(one, one.window) for one in self._attachments()]
+        if wanted is None or not all(window and window.is_shared for _, window in nodes):
+            for node, _ in nodes:
+                node.set_window(None, is_idle=False)
+            return
+        inbox = self._inbox
+        buffered = inbox.credits.buffered + sum(len(chunk.claiming) for chunk in inbox.leases)
+        room = max(0, wanted - buffered)
+        closed = [node for node, window in nodes if window and window.is_closed(node.received)]
+        # If all nodes were asked at once, the nearest would always win the slot.
+        if room and len(closed) == len(nodes) > 1:
+            self._turn += 1
+            del closed[self._turn % len(closed)]
+        elif not self.is_asking:
+            closed.clear()
+        for node, _ in nodes:
+            if node not in closed:
+                node.set_window(room, is_idle=is_idle and not buffered)
+        if buffered > 2 * wanted:
+            inbox.release_buffer(keep=wanted)

@@ -1,0 +1,55 @@
+"""The ideal queue is right, the comparison can fail, and delivery passes it."""
+
+import pytest
+
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.members import Member
+from tests.ideal.comparing import compare
+from tests.ideal.model import run_ideal
+from tests.ideal.workloads import Event, Topic, Workload
+
+
+def topic(name, dues_s, length_s=1, keys=None, **options):
+    keys = keys or [None] * len(dues_s)
+    events = [Event(*one) for one in zip(dues_s, keys, strict=True)]
+    return Topic(name, events, [length_s] * len(events), **options)
+
+
+def starts(*topics, workers=1, owner=0):
+    owners = [[owner] * len(one.events) for one in topics]
+    return run_ideal(Workload(workers, 1, list(topics)), owners)
+
+
+def test_a_free_slot_takes_the_most_urgent_event():
+    assert starts(topic("a", [0, 0]), topic("b", [0.5], priority=1)) == [[0, 2], [1]]
+
+
+def test_a_key_runs_one_event_at_a_time():
+    assert starts(topic("a", [0] * 3, keys=[1, 1, 2], mode="keyed"), workers=3) == [[0, 1, 0]]
+
+
+def test_keys_take_turns_in_a_fair_group():
+    assert starts(topic("a", [0] * 3, keys=[1, 1, 2], mode="fair")) == [[0, 2, 1]]
+
+
+def test_an_ordered_partition_waits_for_its_owner():
+    assert starts(topic("a", [0] * 2, mode="ordered"), workers=2, owner=1) == [[0, 1]]
+
+
+def test_a_rate_spaces_the_starts():
+    assert starts(topic("a", [0] * 3, 0, rate=0.5))[0] == pytest.approx([0, 2, 4])
+
+
+def lone_urgent_events():
+    lengths_s = [3 + n * 7 % 10 / 10 for n in range(40)]
+    backlog = Topic("news", [Event(0)] * 40, lengths_s)
+    return Workload(4, 1, [backlog, topic("resets", [1.5 * n for n in range(20)], 0, priority=1)])
+
+
+def test_lone_urgent_events_wait_as_in_the_ideal_queue():
+    assert [str(one) for one in compare(lone_urgent_events()) if one.share > 1] == []
+
+
+def test_the_comparison_rejects_workers_without_windows(monkeypatch):
+    monkeypatch.setattr(Subscription, "share", Member.share)
+    assert any(one.share > 1 for one in compare(lone_urgent_events()))
