@@ -179,8 +179,8 @@ class Subscription(Member):
                 self.go_on()
             elif announced < min(before, self.sent):
                 for group in self._groups().values():
-                    if group.overtaking is not None:
-                        group.overtaking.watch_again(self)
+                    if group.buffers is not None and not group.rules.is_ordered:
+                        group.buffers.watch_again(self)
         if confirms:
             self._is_taking_back = False
             self.wake()

@@ -319,7 +319,6 @@ class Dispatcher:
         group.gate = gate
         group.set_policy(group.policy)
         group.limit_keys(key_limits)
-        group.review_slots()
         if gate is not None:
             gate.attach(group.queue)
         self._wake_group(name)

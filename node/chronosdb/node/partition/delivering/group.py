@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 
 from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.borrowed import Borrowed
+from chronosdb.node.partition.delivering.buffers import Buffers
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
 from chronosdb.node.partition.delivering.gate import Gate
@@ -23,9 +24,7 @@ from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequests
 from chronosdb.node.partition.delivering.modes import Rules
-from chronosdb.node.partition.delivering.overtaking import OvertakingWatch
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
@@ -118,9 +117,8 @@ class Group:
     return_requests: ReturnRequests = field(default_factory=ReturnRequests)
     #: The limits of a fair group's keys, if it has any.
     limiter: KeyLimiter | None = None
-    #: Both are None until the group has sent events to a worker.
-    slot_keeper: SlotKeeper | None = None
-    overtaking: OvertakingWatch | None = None
+    #: None until the group has sent events to a worker.
+    buffers: Buffers | None = None
     #: None unless it has opened with leases on events that a split has moved away.
     borrowed: Borrowed | None = None
     #: None unless some of its running events are to stop.
@@ -195,11 +193,9 @@ class Group:
             self.host.agenda.cancel(self.stops.tell)
         if self.borrowed is not None:
             self.borrowed.close()
-        if self.slot_keeper is not None:
-            self.slot_keeper.close()
-            self.slot_keeper = None
-        if self.overtaking is not None:
-            self.overtaking.close()
+        if self.buffers is not None:
+            self.buffers.close()
+            self.buffers = None
         self._leave_pool()
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
@@ -250,7 +246,7 @@ class Group:
         `served` says that this turn has sent some events. If workers are held to their slots,
         partitions compete for each free one, so this one must then wait behind the others.
         """
-        if served and (self.fills_only_slots or (self.slot_keeper and self.pool.sole is None)):
+        if served and (self.fills_only_slots or (self.buffers and self.pool.sole is None)):
             self.host.wake()  # The next turn starts to wait, after the other partitions have.
             return
         self.pool.when_ready(self.host.wake, self._waiting_since_ms())
@@ -295,10 +291,8 @@ class Group:
         if self.gate is not None:
             self.gate.spend(self.queue, count)
         self.return_requests.add(member)
-        if self.overtaking is None and member.slots is not None and not self.rules.is_ordered:
-            self.overtaking = OvertakingWatch(self.host, self.queue, self.pool)
-        if self.overtaking is not None:
-            self.overtaking.add(member, count)
+        if self.buffers is not None and not self.rules.is_ordered:
+            self.buffers.add(member, count)
 
     def _needed_claims(self, member: Member, frame: Deliver) -> bytes:
         """Return what each event of a frame needs before it starts, or empty bytes if nothing.
@@ -337,28 +331,18 @@ class Group:
         has_rate = self.gate is not None and self.gate.limits.rate is not None
         return has_rate or self.rules.enforces_slots
 
-    def review_slots(self) -> None:
-        """Let the members fill their buffers again, if the group's rate limit was removed."""
-        keeper = self.slot_keeper
-        if keeper is not None and keeper.is_enforcing and not self.fills_only_slots:
-            keeper.is_enforcing = False
-            for member in self.pool.members.values():
-                if member.slots is not None:
-                    member.slots.enforce(is_enforced=False)
-                    member.wake()
-
     def capacity(self, member: Member) -> int:
         """Return how many events to send to the member that `next_member` has just picked."""
-        if member.slots is not None and self.fills_only_slots:
-            member.slots.enforce(is_enforced=True)
+        if member.slots is not None:
+            member.slots.enforce(is_enforced=self.fills_only_slots)
+            self.buffers = self.buffers or Buffers(self.host, self.queue, self.pool)
         return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
 
     def count_slots(self, member: Member) -> None:
         """Count the leases that a member has just gained against its slots."""
         if member.slots is not None:
-            self.slot_keeper = self.slot_keeper or SlotKeeper(self.host, self.queue)
-            self.slot_keeper.is_enforcing = self.fills_only_slots
-            self.slot_keeper.count(member)
+            self.buffers = self.buffers or Buffers(self.host, self.queue, self.pool)
+            self.buffers.count(member, member.slots)
 
     def share_buffer(self, member: Member) -> None:
         """Ask a busy member to hand back buffered events for an idle one.
@@ -408,8 +392,8 @@ class Group:
         self.pool = pool
         self.owner = pool.sole if self.rules.is_ordered else None
         self.joined = joined
-        if self.overtaking is not None:
-            self.overtaking.set_pool(pool)
+        if self.buffers is not None:
+            self.buffers.set_pool(pool)
         self.queue.present = pool.members
         if not pool.members:
             self.reader.release()
@@ -473,8 +457,8 @@ class Group:
     def release(self, member: Member, *, orderly: bool) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         self.return_requests.remove(member)
-        if self.overtaking is not None:
-            self.overtaking.remove(member)
+        if self.buffers is not None:
+            self.buffers.remove(member)
         now_ms = self.host.clock.now_ms()
         if orderly or not member.cooperative:
             self.leases.release(member.id, now_ms)

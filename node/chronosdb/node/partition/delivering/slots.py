@@ -8,7 +8,7 @@ An event that waits in a member's buffer holds up its key in a keyed group. In a
 rate-limited group, it would later start regardless of turns and rate. Such groups *enforce* the
 slots even for an only member, and look ahead only briefly. In any other group they matter only
 where members share a partition. A member then keeps the best speed that it has shown, so that a
-burst finds it ready, until it has to hand events back; see `overtaking.py`.
+burst finds it ready, until it has to hand events back; see `buffers.py`.
 """
 
 from __future__ import annotations
@@ -85,6 +85,12 @@ class Slots:
         return self.applies and (self._is_enforced or self.is_shared)
 
     @property
+    def may_have_surplus(self) -> bool:
+        """Whether the member holds more than its enforced slots, by our own estimate."""
+        is_estimated = self.applies and self._is_enforced and self.state is not DECLARED
+        return is_estimated and self.held > self.least
+
+    @property
     def rest_ms(self) -> int:
         """The length of the present rest."""
         return (_REST_MS << min(self._rests, _DOUBLINGS)) * (_RUNNING_FACTOR if self.held else 1)
@@ -146,11 +152,8 @@ class Slots:
 
     def has_surplus(self, now_ms: float) -> bool:
         """Tell whether the member may hold events that it will not start soon."""
-        if self.state is DECLARED:
-            return False
-        if self._recently_ended(now_ms):
-            return self.held > 2 * self._limit(now_ms)
-        return self.held > self.least
+        is_quick = self._recently_ended(now_ms) and self.held <= 2 * self._limit(now_ms)
+        return self.may_have_surplus and not is_quick
 
     def begin_delivery(self, count: int, now_ms: float, *, is_idle: bool) -> None:
         """Note a delivery. A member that is idle at its limit has more slots than we assumed."""

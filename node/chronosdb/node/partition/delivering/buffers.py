@@ -1,19 +1,16 @@
-"""Takes back the events that wait in one worker's buffer while others work (guarantee I34).
+"""Counts what each worker holds of one partition, and takes back what it does not start (I30, I34).
 
-A worker's count of events does not tell whether it will start them: its handlers may have turned
-slow, or be busy with the events of other topics or nodes. So this goes by how long they have
-waited. They are taken back only if there is a better place for them:
+A worker with a window hands its surplus back by itself. For any other, the count does not tell
+whether it will start its events: its handlers may have turned slow, or be busy with other topics or
+nodes. So this goes by how long they have waited, and whether there is a better place for them:
 
 - A delivery that was sent after them has started.
 - Another member has room.
 - The worker holds more than its slots, and some member has finished an event meanwhile.
 
-So nothing moves while all workers are in long jobs, or get to their events equally late.
-
 A worker that has stopped finishing events then *rests*, so that it is not sent the same ones again.
 The rest ends as soon as it starts or finishes an event, or is idle. But it may do none of that in
-this group, because it has none of its events. So after a while it is sent one, which waits for its
-next free handler.
+this group, because it has none of its events. So after a while it is sent one.
 """
 
 from __future__ import annotations
@@ -32,6 +29,8 @@ from chronosdb.sched import GroupQueue
 #: wait twice as long.
 _WAIT_MS: Final = 450
 _REVIEW_MS: Final = 50
+#: How long a member whose slots are enforced may hold more events without finishing any.
+_SURPLUS_MS: Final = 100
 #: An event goes back and forth between stuck members that have no windows. At a fixed pace, it could
 #: miss each of them whenever that finishes a job. So successive deliveries stay for these times.
 _STUCK_WAITS_MS: Final = (150, 450, 250, 350, 200, 450, 300)
@@ -66,17 +65,29 @@ class _Rest(NamedTuple):
     until_sent: int
 
 
-class OvertakingWatch:
-    """Watches the deliveries of one partition to the workers of a group."""
+class Buffers:
+    """The events of one partition in the buffers of a group's workers."""
 
     def __init__(self, host: Host, queue: GroupQueue, pool: Pool) -> None:
         self._host = host
         self._queue = queue
         self._pool = pool
         self._sent = 0
-        #: Both by the member's id.
+        #: All by the member's id. The first has how many events it holds here.
+        self._counts: dict[int, tuple[Member, Slots, int]] = {}
         self._buffers: dict[int, _Buffer] = {}
         self._rests: dict[int, _Rest] = {}
+        queue.watch_members(self._freed)
+
+    def count(self, member: Member, slots: Slots) -> None:
+        """Count the leases that a member has just gained against its slots."""
+        *_, counted = self._counts.pop(member.id, (0,))
+        held = self._queue.in_flight(member.id)
+        slots.add(held - counted)
+        if held:
+            self._counts[member.id] = member, slots, held
+        if slots.may_have_surplus:
+            self._host.agenda.after(_SURPLUS_MS, self._review_surplus)
 
     def add(self, member: Member, count: int) -> None:
         """Record that a member was sent `count` events."""
@@ -113,12 +124,38 @@ class OvertakingWatch:
         self._schedule()
 
     def close(self) -> None:
-        """End the rests, because the group no longer delivers here."""
+        """Free the slots and end the rests, because the group no longer delivers here."""
+        self._queue.watch_members(None)
         self._host.agenda.cancel(self._review)
+        self._host.agenda.cancel(self._review_surplus)
+        for member, slots, counted in self._counts.values():
+            slots.add(-counted)
+            member.wake()
         for rest in self._rests.values():
             rest.member.go_on()
-        self._rests.clear()
-        self._buffers.clear()
+
+    def _freed(self, member_id: int) -> None:
+        """Free the slots of a member whose leases have ended, and wake the partitions that wait."""
+        if member_id not in self._counts:
+            return
+        member, slots, counted = self._counts[member_id]
+        held = self._queue.in_flight(member_id)
+        if held >= counted:  # The ended leases were never counted.
+            return
+        slots.end(counted - held, self._host.clock.monotonic_ms())
+        self._counts[member_id] = member, slots, held
+        if not held:
+            del self._counts[member_id]
+        if slots.is_limiting:
+            member.wake()
+
+    def _review_surplus(self) -> None:
+        """Take back what exceeds enforced slots. A member that is still quick is checked again."""
+        for member, slots, counted in list(self._counts.values()):
+            if slots.has_surplus(self._host.clock.monotonic_ms()):
+                member.take_back(self._host.partition, counted, Need.BUFFER)
+            elif slots.may_have_surplus:
+                self._host.agenda.after(_SURPLUS_MS, self._review_surplus)
 
     def _schedule(self) -> None:
         if self._rests or (self._buffers and len(self._pool.members) > 1):
