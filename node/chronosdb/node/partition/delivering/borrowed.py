@@ -20,7 +20,7 @@ from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, LoanEnd
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.sched import Failure, GroupQueue, Lease, LeaseTable, Stage
+from chronosdb.sched import Failure, GroupQueue, Lease, LeaseTable, RunSet, Stage
 from chronosdb.sched.lease import Piece
 from chronosdb.sched.visible import ALL_VISIBLE
 from chronosdb.wire.errors import ChronosError
@@ -172,9 +172,7 @@ class Borrowed:
             self._host.agenda.after(deadline_ms - now_ms, self._host.wake)
 
     def _unleased(self, start: int, stop: int) -> list[Run]:
-        edges = [edge for piece in self.table.overlaps(start, stop) for edge in piece[:2]]
-        gaps = zip([start, *edges[1::2]], [*edges[::2], stop], strict=True)
-        return [(first, last) for first, last in gaps if first < last]
+        return RunSet(piece[:2] for piece in self.table.overlaps(start, stop)).gaps(start, stop)
 
     def _give_up(self, piece: Piece, counts: bool | None) -> None:
         counts = piece[2].stage is not Stage.BUFFERED if counts is None else counts

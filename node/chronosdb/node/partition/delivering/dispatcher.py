@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from types import MethodType
 from typing import Final
@@ -365,28 +365,19 @@ class Dispatcher:
         end = self._committer.end_position
         since_ms = self._state.times.to_clock(saved.since_ms)
         group = self._groups.get(name)
+        if group is None and cursor.low < (first := self._state.first_position):
+            cursor = cursor.copy()
+            cursor.settle(cursor.low, first)  # Those events are deleted.
+        oldest = cursor.next_unsettled(0)
+        known = Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), since_ms, oldest)
         if group is None:
-            if cursor.low < (first := self._state.first_position):  # Those events are deleted.
-                cursor = cursor.copy()
-                cursor.settle(cursor.low, first)
-            return Progress(
-                cursor.low,
-                end,
-                cursor.lag(end),
-                0,
-                len(saved.retries),
-                since_ms,
-                cursor.next_unsettled(0),
-            )
+            return known
         queue = group.queue
-        return Progress(
-            cursor.low,
-            end,
-            queue.lag(end),
-            queue.leased,
-            queue.retrying,
-            since_ms,
-            cursor.next_unsettled(0),
+        return replace(
+            known,
+            lag=queue.lag(end),
+            leased=queue.leased,
+            retrying=queue.retrying,
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
@@ -604,8 +595,7 @@ class Dispatcher:
             self._agenda.at(now.to_wall(group.return_requests.due_ms), group.host.wake)
         elif (
             group.name not in self._woken
-            # A woken group begins to wait in its next turn, behind the other partitions.
-        ):
+        ):  # Else it begins to wait in its turn, behind the others.
             group.wait_for_members()
 
     def _new_host(

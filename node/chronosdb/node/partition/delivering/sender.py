@@ -122,12 +122,7 @@ class Sender:
                 expiry=expiry,
             )
             for delivery in frames:
-                frame = (
-                    self._by_clock(delivery.frame)
-                    if self._state.times.offset_ms
-                    else delivery.frame
-                )
-                group.send(member, frame, len(delivery.due_ms))
+                group.send(member, self._by_clock(delivery.frame), len(delivery.due_ms))
                 self._counters.sent(delivery.frame, delivery.due_ms)
                 if (handled := delivery.upto) < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.
@@ -152,7 +147,9 @@ class Sender:
 
     def _by_clock(self, frame: Deliver) -> Deliver:
         """Convert a frame's publish times from log time to the clock's time."""
-        return replace(frame, published=self._state.times.column_to_clock(frame.published))
+        if not (times := self._state.times).offset_ms:
+            return frame
+        return replace(frame, published=times.column_to_clock(frame.published))
 
     def _admit(self, group: Group, limit: int) -> int:
         """Return how many events a paused or limited group may be sent now, up to `limit`."""
