@@ -99,8 +99,10 @@ async def test_a_worker_goes_on_while_its_long_job_keeps_an_isolated_event_out(n
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
     await crash(node, 1)
     async with fleet_of(node) as fleet:
-        for n in range(workers):
+        for _ in range(workers):
             await fleet.add(concurrency=2)
+        await trio.sleep(0.5)
+        for n in range(workers):
             await db.publish_many("t", jobs([30], f"long{n}"))
             await trio.sleep(0.5)
         await trio.sleep(3)

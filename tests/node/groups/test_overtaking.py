@@ -1,6 +1,7 @@
 """No event waits in a busy worker while others work (I34). Real workers run in virtual time."""
 
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 import trio
@@ -141,7 +142,7 @@ async def test_slow_workers_serve_all_nodes_in_turn(nodes):
             await fleet.add()
         await db.publish_many("t", jobs([1] * 150))
         await trio.sleep(15)
-        started = Counter(partition_for(b"", name.encode(), 3) for name in fleet.starts)
+        started = Counter(partition_for(None, name.encode(), 3) for name in fleet.starts)
         assert min(started[partition] for partition in range(3)) >= 7
 
 
@@ -206,12 +207,12 @@ async def test_released_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, 
         await trio.sleep(2)
         await db.publish("urgent", "0")
         await trio.sleep(2)
-        moves = set()
-        for _ in range(20):
+        moved_at = []
+        for step in range(200):
             sent.clear()
-            await trio.sleep(2)
-            moves.add(len(sent))
-        assert len(moves) > 2
+            await trio.sleep(0.05)
+            moved_at += [step] * len(sent)
+        assert len({later - earlier for earlier, later in pairwise(moved_at)}) > 3
 
 
 @pytest.mark.usefixtures("any_workers")

@@ -21,10 +21,15 @@ class Windows:
         self._attachments = attachments
         #: Counts the openings, to choose the node that is asked first.
         self._turn = 0
+        #: Whether the other nodes are to be asked once that one has answered.
+        self._asks_more = False
 
     @property
     def is_asking(self) -> bool:
         """Whether any node may be about to send events that have waited for a free slot."""
+        return self._asks_more or self._awaits_answer()
+
+    def _awaits_answer(self) -> bool:
         return any(one.window.is_asking(one.received) for one in self._attachments() if one.window)
 
     def set(self, wanted: int | None, *, is_idle: bool) -> None:
@@ -34,6 +39,7 @@ class Windows:
         """
         nodes = [(one, one.window) for one in self._attachments()]
         if wanted is None or not all(window and window.is_shared for _, window in nodes):
+            self._asks_more = False
             for node, _ in nodes:
                 node.set_window(None, is_idle=False)
             return
@@ -45,8 +51,9 @@ class Windows:
         if room and len(closed) == len(nodes) > 1:
             self._turn += 1
             del closed[self._turn % len(closed)]
-        elif not self.is_asking:
+        elif not self._awaits_answer():
             closed.clear()
+        self._asks_more = bool(room and closed)
         for node, _ in nodes:
             if node not in closed:
                 node.set_window(room, is_idle=is_idle and not buffered)

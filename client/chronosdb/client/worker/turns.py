@@ -76,12 +76,12 @@ class HandlerLane:
                     await inbox.wait()
                 self._join_line()
             try:
-                await self._wait_for_turn()
-                event = await self._take()
+                event = await self._take() if await self._wait_for_turn() else None
             finally:
                 del turns.line[self]
                 turns.changed.fire()
             if event is not None:
+                self._place = -self._handler.priority, next(turns.numbers)
                 self._keep_place()
                 return event
             if inbox.closed:
@@ -104,16 +104,22 @@ class HandlerLane:
             for lane in self._turns.lanes:
                 lane._inbox.maybe_idle.set()  # noqa: SLF001
 
-    async def _wait_for_turn(self) -> None:
-        """Wait until this lane is first in line and a turn is free, or the subscription closes."""
+    async def _wait_for_turn(self) -> bool:
+        """Wait until this lane is first in line and a turn is free, or the subscription closes.
+
+        Return False instead if its events have been handed back.
+        """
         turns = self._turns
         inbox = self._inbox
         inbox.waiting += 1  # Otherwise a long wait would look like a stalled application.
         try:
             while not (inbox.closed or (turns.free > 0 and self._is_first())):
+                if not inbox.credits.buffered:
+                    return False
                 await turns.changed.wait()
         finally:
             inbox.waiting -= 1
+        return True
 
     def _is_first(self) -> bool:
         turns = self._turns
@@ -136,7 +142,6 @@ class HandlerLane:
         """
         self._running += 1
         self._turns.free -= 1
-        self._place = -self._handler.priority, next(self._turns.numbers)
         self._is_taking = True
         event = None
         try:
