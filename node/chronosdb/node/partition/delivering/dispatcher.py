@@ -398,11 +398,7 @@ class Dispatcher:
         """Return the keyed and fair groups with members that cannot read any further keys."""
         end = self._committer.end_position
         queues = ((name, group.queue) for name, group in self._active.items())
-        return [
-            n
-            for n, queue in queues
-            if isinstance(queue, LookAheadQueue) and queue.is_exhausted(end)
-        ]
+        return [n for n, q in queues if isinstance(q, LookAheadQueue) and q.is_exhausted(end)]
 
     def in_flight(self, name: str, member: Member) -> int:
         """Count the deliveries leased to a member in this partition."""

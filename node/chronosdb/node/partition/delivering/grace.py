@@ -291,9 +291,7 @@ class Grace:
                 wait_ms = min(wait_ms, RECONNECT_MS)
             until_ms = self._host.clock.monotonic_ms() + wait_ms
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
-            self._host.agenda.after(
-                until_ms - self._host.clock.monotonic_ms(), self._check_deadlines
-            )
+            self._host.agenda.after(wait_ms, self._check_deadlines)
         else:
             self._release(member, orderly=orderly)
 

@@ -498,10 +498,11 @@ class Group:
                 isolation.put_off(self.queue, member, run, attempt, now_ms)
             counts = True if cause == "interrupted" else None
             self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
-        if cause == "unstarted":
-            self._refund(member, held)
+        returned = held - self.queue.in_flight(member.id)
+        if cause == "unstarted" and self.gate is not None:
+            self.gate.refund(returned)
         if member.slots is not None:
-            member.slots.slow_down(held - self.queue.in_flight(member.id))
+            member.slots.slow_down(returned)
         member.idle = False
         self.return_requests.add(member)
         self.host.wake()
@@ -512,13 +513,9 @@ class Group:
         held = self.queue.in_flight(member.id)
         for run in runs:
             self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
-        self._refund(member, held)
-        self.host.wake()
-
-    def _refund(self, member: Member, held: int) -> None:
-        """Give the rate back for those of a member's `held` events that it has just returned."""
         if self.gate is not None:
             self.gate.refund(held - self.queue.in_flight(member.id))
+        self.host.wake()
 
     def claim(
         self, member: Member, runs: Sequence[Run], attempt: int, generation: int
@@ -527,11 +524,8 @@ class Group:
         if not self._is_current(generation):
             return []
         if self.stops is not None:
-            stopping = self.stops.within(runs)
-            unstarted = [
-                part for run in stopping for part in self.buffered(member.id, run, attempt)
-            ]
-            self.requeue_unstarted(member, unstarted, attempt)
+            for run in self.stops.within(runs):
+                self.requeue_unstarted(member, self.buffered(member.id, run, attempt), attempt)
         now = self.host.clock.instant()
         claimed = [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now)]
         for run in claimed if self.queue.suspects else ():
@@ -749,11 +743,8 @@ class Group:
 
     def expire(self, now: Instant) -> None:
         """End the leases whose ack deadline has passed."""
-        self.record_failures(
-            self.queue.expire(now, self.host.unit(), self.grace.is_lost),
-            TIMED_OUT,
-            ignore,
-        )
+        failures = self.queue.expire(now, self.host.unit(), self.grace.is_lost)
+        self.record_failures(failures, TIMED_OUT, ignore)
 
     def log_retries(self, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome) -> None:
         """Write RETRY records, and call `outcome` after the last."""
