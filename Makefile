@@ -15,7 +15,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -111,6 +111,9 @@ pairs: S := $(or $(SEED),1)
 pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (40 minutes; needs Node and redis-server)
 	npm ci --ignore-scripts --prefix client/typescript
 	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 node:$(S)000..$(S)099
+
+ideal: $(READY) ## compare the waits of 200 workloads with an ideal queue's (6 minutes)
+	$(BIN)/python -m tests.ideal 1..200 -j 2
 
 torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
 	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200

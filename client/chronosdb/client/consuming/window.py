@@ -70,5 +70,3 @@ class Window:
             self._on_answer()
         elif self._awaited is not None:  # The node responds, so the later request is worth a wait.
             self._deadline_s = self._now_s() + _ANSWER_S
-
-
