@@ -22,6 +22,7 @@ from tests.handlers import pairs
 from tests.handlers.generator import KINDS, generate
 from tests.handlers.known import known_as
 from tests.handlers.programs import Job
+from tests.handlers.rules import STARTS, shares, too_lenient
 from tests.handlers.running import shrink, trial
 
 
@@ -34,7 +35,7 @@ def _prepare():
 
 
 def _try(shows, shrinks, name):
-    """Run the program "KIND:SEED", and return its findings and its pairs."""
+    """Run the program "KIND:SEED", and return its findings, its pairs and what was judged."""
     kind, seed = name.split(":")
     program = generate(kind, int(seed))
     program = shrink(program, shrinks) if shrinks else program
@@ -49,7 +50,7 @@ def _try(shows, shrinks, name):
         click.echo(f"{name}: its logs and its history are in {folder}")
     else:
         shutil.rmtree(folder)
-    return findings, pairs.pairs_in(program, history)
+    return findings, pairs.pairs_in(program, history), history.judged
 
 
 def _brief(value):
@@ -85,6 +86,25 @@ def _show(program, history):
     click.echo("\n".join(_lines(history)))
 
 
+def _report_judged(by_kind):
+    """Print what the rules have judged, and return those that have judged too little."""
+    total = Counter()
+    for kind, counts in by_kind.items():
+        for one in counts:
+            total.update(one)
+        parts = ", ".join(f"{name} {share:.0%}" for name, share in shares(counts).items())
+        click.echo(
+            f"judged of the {sum(one[STARTS] for one in counts):,} starts in {kind}: {parts}"
+        )
+    del total[STARTS]
+    click.echo("cases judged: " + ", ".join(f"{name} {n:,}" for name, n in sorted(total.items())))
+    # In the other kinds, leaders change for most of the time.
+    lenient = too_lenient([*by_kind.get("node", ()), *by_kind.get("busy", ())])
+    for name in lenient:
+        click.echo(f"BROKEN: {name} has judged too few starts: narrow its excuses")
+    return lenient
+
+
 def _names(_context, _parameter, words):
     names = []
     for word in words:
@@ -111,8 +131,8 @@ def _names(_context, _parameter, words):
 def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     """Run one program for each seed, and print the rules that it breaks.
 
-    KIND is `node`, `cluster` or `crowd` for virtual time, `real` for real processes, or `twin` for
-    Celery beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
+    KIND is `busy`, `node`, `cluster` or `crowd` for virtual time, `real` for real processes, or `twin`
+    for Celery beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
     """
     # Many container images set this. Each process of a program would then compile the sources.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -120,11 +140,13 @@ def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     broken = defaultdict(list)
     known = defaultdict(list)
     seen = Counter()
+    judged = defaultdict(list)
     _prepare()
     with ProcessPoolExecutor(jobs, initializer=_prepare) as pool:
         results = (pool.map if jobs > 1 else map)(partial(_try, shows, shrinks), names)
-        for name, (findings, own_pairs) in zip(names, results, strict=True):
+        for name, (findings, own_pairs, counts) in zip(names, results, strict=True):
             seen.update(own_pairs)
+            judged[name.partition(":")[0]].append(counts)
             for finding in findings:
                 fault = known_as(finding)
                 seeds = known[fault.what] if fault else broken[finding.rule]
@@ -133,6 +155,7 @@ def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
                     if strict or not fault:
                         tags = ", ".join(sorted(filter(None, finding.tags)))
                         click.echo(f"{name}: {finding.rule}: {finding.text} [{tags}]")
+    lenient = _report_judged(judged)
     gaps = pairs.missing(seen) if needs_pairs else []
     if needs_pairs:
         click.echo(pairs.table(seen))
@@ -145,7 +168,7 @@ def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     click.echo(
         f"{len(names) - len(failed)} of {len(names)} programs show no new fault ({seconds:.0f} s)"
     )
-    sys.exit(bool(failed or gaps or (strict and known)))
+    sys.exit(bool(failed or gaps or lenient or (strict and known)))
 
 
 if __name__ == "__main__":

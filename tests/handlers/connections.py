@@ -7,20 +7,26 @@ from math import inf
 
 import anyio.abc
 import trio
+from msgspec.structs import replace
 
 from chronosdb.client import connect
 from chronosdb.testing.network import AnyioStream
+from chronosdb.wire import messages as m
+from chronosdb.wire.frames import FrameDecoder, frame
 
 
 class DelayedStream(anyio.abc.ByteStream):
     """A connection whose sent bytes arrive later, whatever becomes of the sender meanwhile."""
 
-    def __init__(self, stream, latency_s, sent_s):
+    def __init__(self, stream, latency_s, sent_s, rewrite):
+        #: Nothing arrives before this time.
+        self.deaf_until_s = 0.0
         #: Whether a NAT has forgotten the connection, and drops its bytes without a word.
         self.is_forgotten = False
         self._stream = stream
         self._latency_s = latency_s
         self._sent_s = sent_s
+        self._rewrite = rewrite
         self._sender, self._in_transit = trio.open_memory_channel(inf)
 
     async def carry(self):
@@ -37,11 +43,13 @@ class DelayedStream(anyio.abc.ByteStream):
         await trio.lowlevel.checkpoint()
         self._sent_s.append(trio.current_time())
         with suppress(trio.ClosedResourceError):
-            self._sender.send_nowait((trio.current_time() + self._latency_s, item))
+            self._sender.send_nowait((trio.current_time() + self._latency_s, self._rewrite(item)))
 
     async def receive(self, max_bytes=65536):
         while True:
             data = await self._stream.receive(max_bytes)
+            if trio.current_time() < self.deaf_until_s:
+                await trio.sleep_until(self.deaf_until_s)
             if not self.is_forgotten:
                 return data
 
@@ -55,6 +63,15 @@ class DelayedStream(anyio.abc.ByteStream):
         self._sender.close()
 
 
+def without_slots(data):
+    """Rewrite whole frames as a library before 0.6.0 sends them, whose subscriptions have no slots."""
+    decoder = FrameDecoder(len(data))
+    decoder.feed(data)
+    sent = map(m.decode_from_client, iter(decoder.next_frame, None))
+    older = (replace(one, slots=None) if isinstance(one, m.Subscribe) else one for one in sent)
+    return b"".join(frame(m.encode(one)) for one in older)
+
+
 class Connections:
     """Opens the connections of one client, each with the same round trip."""
 
@@ -63,10 +80,15 @@ class Connections:
         self._latency_s = 0 if world.stage.adds_latency else latency_s
         self._sent_s = [] if sent_s is None else sent_s
         self._streams = []
+        self._uncounted_s = 0.0
+        #: Changes what the client sends.
+        self.rewrite = bytes
 
     def connect(self, addresses=None, **seams):
         """Connect the public client, with its default timeout."""
         stage = self._world.stage
+        if not self._world.program.is_real:
+            seams["uncounted_s"] = lambda: self._uncounted_s
         return connect(
             addresses or stage.addresses, stream_factory=self._dial, seams=stage.seams(**seams)
         )
@@ -79,8 +101,14 @@ class Connections:
         for stream in self._streams:
             stream.is_forgotten = True
 
+    def suspend(self, seconds, uncounted_s):
+        """The machine's network returns a moment after its processes."""
+        self._uncounted_s += uncounted_s
+        for stream in self._streams:
+            stream.deaf_until_s = trio.current_time() + seconds + 0.1
+
     async def _dial(self, host, port):
         plain = AnyioStream(await self._world.stage.dial(host, port))
-        self._streams.append(DelayedStream(plain, self._latency_s, self._sent_s))
+        self._streams.append(DelayedStream(plain, self._latency_s, self._sent_s, self.rewrite))
         self._world.start_soon(self._streams[-1].carry)
         return self._streams[-1]

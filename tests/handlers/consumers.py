@@ -23,7 +23,7 @@ from chronosdb.client import (
 )
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.client.sync.bridge import Bridge
-from tests.handlers.connections import Connections
+from tests.handlers.connections import Connections, without_slots
 from tests.handlers.history import Call, Life
 from tests.handlers.kafka import BROKEN, KafkaClient
 from tests.handlers.programs import WIND_UP_S, name_in
@@ -65,7 +65,7 @@ class InProcess:
         self.life = Life(group, plan)
         self.joined = trio.Event()
         self._world = world
-        self._connections = Connections(world, world.program.latency_s, self.life.sent_s)
+        self.connections = Connections(world, world.program.latency_s, self.life.sent_s)
         self._process = Process()
         self._scope = trio.CancelScope()
         self._stalled_until_s = 0.0
@@ -99,7 +99,7 @@ class InProcess:
         self.life.was_killed = True
         self._stalled_until_s = inf
         self._process.stop()
-        self._connections.close()
+        self.connections.close()
         self._end_calls()
 
     def stall(self, seconds):
@@ -179,11 +179,12 @@ class WorkerProcess(InProcess):
         handler = self._in_thread if plan.kind == "def" else self._on_loop
         options = {"mode": "ordered"} if group.mode == "ordered" else {}
         self._worker.handler(topic, group=group.name, **plan.options | options)(handler)
-        for urgent in side:
-            options = {"concurrency": plan.concurrency, "priority": 1}
-            self._worker.handler(urgent, group=group.name, **options)(self._on_loop)
+        priority = 1 if self._world.program.is_side_urgent else -1
+        for name in side:
+            options = {"concurrency": plan.concurrency, "priority": priority}
+            self._worker.handler(name, group=group.name, **options)(self._on_loop)
         seams = {"wait_for_thread": self._wait_for_thread, "process": self._identity}
-        async with self._connections.connect(**seams) as db, trio.open_nursery() as nursery:
+        async with self.connections.connect(**seams) as db, trio.open_nursery() as nursery:
             nursery.start_soon(self._note_joining)
             if self.life.left_s == inf:
                 await self._worker.run(db, signals=False)
@@ -297,8 +298,10 @@ class BatchProcess(InProcess):
     async def consume(self):
         group = self.life.group
         options = {"group": group.name, "mode": group.mode, **self.life.plan.options}
+        if options.pop("is_older", False):
+            self.connections.rewrite = without_slots
         async with (
-            self._connections.connect() as db,
+            self.connections.connect() as db,
             db.consume(self._world.program.topic, **options) as self._events,
         ):
             self._join()
@@ -318,6 +321,41 @@ class BatchProcess(InProcess):
         super().stop()
         if self._events is not None:
             self._events.close()
+
+
+class PrefetchProcess(InProcess):
+    """Reserves several events for each slot before it starts them, as Celery's worker does.
+
+    Unless they are `movable`, it keeps them, as Celery does with a task that waits for its own rate.
+    """
+
+    async def consume(self):
+        group = self.life.group
+        plan = self.life.plan
+        options = {"group": group.name, "mode": group.mode, "slots": plan.concurrency}
+        reserve, reserved = trio.open_memory_channel(3 * plan.concurrency)
+        async with (
+            self.connections.connect() as db,
+            db.consume(self._world.program.topic, reserves=True, **options) as events,
+            trio.open_nursery() as nursery,
+        ):
+            self._join()
+            for _ in range(plan.concurrency):
+                nursery.start_soon(self._run_slot, reserved)
+            while True:
+                ready = trio.Event()
+                for event in (batch := await events.poll(1, on_ready=ready.set, reserve=True)):
+                    if plan.options["movable"]:
+                        event.allow_move()
+                    await reserve.send(event)
+                if not batch:
+                    await ready.wait()
+
+    async def _run_slot(self, reserved):
+        async for event in reserved:
+            if await event.start():
+                await self._work(*self._begin(event.payload))
+                event.ack_nowait()
 
 
 class PullProcess(InProcess):
@@ -431,6 +469,7 @@ IN_PROCESS = {
     "async": WorkerProcess,
     "def": WorkerProcess,
     "batches": BatchProcess,
+    "prefetch": PrefetchProcess,
     "pull": PullProcess,
     "webhook": WebhookProcess,
     "fetch": FetchProcess,

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from random import Random
 
+from tests.handlers.busy import generate_busy
 from tests.handlers.programs import TIMER_S, WORKERS, Consumer, Group, Job, Program
 from tests.handlers.steps import STEPS
 from tests.handlers.steps.growing import SPLIT_PHASES
 
-#: In virtual time: one node, several machines, and those with most steps at once. Then real
-#: processes, and Celery beside Redis.
-KINDS = ("node", "cluster", "crowd", "real", "twin")
+#: In virtual time: busy workers, one node, several machines, and those with most steps at once.
+#: Then real processes, and Celery beside Redis.
+KINDS = ("busy", "node", "cluster", "crowd", "real", "twin")
 #: The settings that Celery's manual recommends for long tasks.
 LONG_TASKS = {"acks_late": True, "prefetch": 1}
 CLUSTER_STEPS = frozenset(
@@ -74,6 +75,8 @@ _CROWDED = (
 
 
 def generate(kind, seed):
+    if kind == "busy":
+        return generate_busy(seed)
     rng = Random(f"{kind} {seed}")
     program = Program([], seed=seed, is_real=kind in {"real", "twin"}, has_twin=kind == "twin")
     is_crowd = kind == "crowd"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
@@ -16,6 +17,10 @@ class Finding(NamedTuple):
     text: str
     #: The circumstances by which `known.py` tells one fault from another.
     tags: frozenset[str] = frozenset()
+
+
+class Judged(int):
+    """What a rule yields for the cases that it has looked at, and that nothing excuses."""
 
 
 @dataclass(eq=False)
@@ -60,7 +65,8 @@ class Span:
     arguments: tuple
     begin_s: float
     end_s: float = inf
-    phases: list[str] = field(default_factory=list)
+    #: When each of its phases was first seen.
+    phases: dict[str, float] = field(default_factory=dict)
     #: What came of it. "skipped" means that it had nothing to act on.
     outcome: str = ""
 
@@ -122,6 +128,8 @@ class History:
     #: What went wrong in a way that needs no judging, such as a process that ended by itself.
     findings: list[Finding] = field(default_factory=list)
     end_s: float = inf
+    #: How many cases each rule has judged, once the judge has run.
+    judged: Counter = field(default_factory=Counter)
 
     def periods_of(self, *names):
         """Return when the steps of these names ran."""

@@ -29,6 +29,11 @@ def union(periods):
     return at_least(1, periods)
 
 
+def common(first, second):
+    """Return the times that lie in both lists, each of which is disjoint."""
+    return [(begin_s, end_s) for begin_s, end_s in at_least(2, first + second) if begin_s < end_s]
+
+
 def without(start_s, end_s, holes):
     """Return what is left of a period without the `holes`, which are in order and disjoint."""
     left = []

@@ -8,7 +8,7 @@ from math import inf
 
 #: By kind of queue: its topic, and the topic of its second priority.
 TOPICS = {
-    "plain": ("t", "urgent"),
+    "plain": ("t", "t.high"),
     "celery": ("celery", "celery__p3"),
     "django": ("django.default", "django.default.high"),
 }
@@ -36,8 +36,11 @@ class Job:
     then: str = ""
     after_s: float = 0
     expires_s: float | None = None
-    #: Whether it has the queue's second priority. For Celery that is the less urgent one.
+    #: Whether it has the queue's second priority.
     is_side: bool = False
+
+    def __hash__(self):
+        return hash(self.name)
 
     @property
     def token(self):
@@ -87,6 +90,15 @@ class Group:
     def kinds(self):
         return {one.kind for one in self.consumers}
 
+    @property
+    def has_workers(self):
+        return not self.kinds & {"batches", "fetch"}
+
+    @property
+    def controls_priorities(self):
+        """Whether its pause and limits also apply to the second priority. The node goes by the name."""
+        return self.name in {"celery", "django"}
+
 
 @dataclass
 class Program:
@@ -107,6 +119,8 @@ class Program:
     settings: dict = field(default_factory=dict)
     #: Whether the first group also serves the queue's second priority.
     has_priorities: bool = False
+    #: Whether that is the less urgent one, as it always is for Celery.
+    is_side_low: bool = False
     #: The round trip between a consumer and a node, and that of the other clients.
     latency_s: float = 0
     producer_latency_s: float = 0
@@ -141,5 +155,9 @@ class Program:
         has_side = self.has_priorities and group is self.groups[0]
         return [self.topic, self.side_topic][: 1 + has_side]
 
-    def is_urgent(self, job):
-        return self.has_priorities and job.is_side != (self.queue == "celery")
+    @property
+    def is_side_urgent(self):
+        return not self.is_side_low and self.queue != "celery"
+
+    def is_less_urgent(self, job):
+        return job.is_side != self.is_side_urgent

@@ -28,6 +28,12 @@ def test_a_node_keeps_the_rules(seed):
     assert new_faults(generate("node", seed)) == []
 
 
+@pytest.mark.parametrize("seed", soak_after(0, range(105)))
+def test_busy_workers_keep_the_rules(seed):
+    """`python -m tests.mutants --random` tries these seeds on each mutant."""
+    assert new_faults(generate("busy", seed)) == []
+
+
 @pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, soak(2)])

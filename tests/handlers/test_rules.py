@@ -18,7 +18,7 @@ from tests.handlers import coverage, pairs, twin
 from tests.handlers.generator import KINDS, generate
 from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span
 from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
-from tests.handlers.rules import judge, starts, topic, waiting
+from tests.handlers.rules import STARTS, judge, starts, too_lenient, topic, waiting
 from tests.handlers.steps import STEPS
 from tests.support.prometheus import needs_promtool
 
@@ -52,13 +52,23 @@ def reading(what, value):
     return {"readings": [Reading(what, 50, 51, value)]}
 
 
-def split(begin_s, end_s, outcome="done"):
-    return {"spans": [Span("split", (2,), begin_s, end_s, outcome=outcome)]}
+def split(begin_s, end_s, outcome="done", **phases):
+    return {"spans": [Span("split", (2,), begin_s, end_s, phases, outcome)]}
+
+
+def with_priorities(program, history, *, is_side_low=False):
+    return replace(program, has_priorities=True, is_side_low=is_side_low), history
+
+
+def paced(interval_s, count=12):
+    """Return starts of quick jobs at a fixed pace."""
+    return [(Job(f"k{n}.{n}", f"k{n}", 0), n * interval_s) for n in range(count)]
 
 
 _SMALL = [(Job(f"k{n}.{n}", f"k{n}", 0.3), n // 8 * 0.3) for n in range(200)]
 _OVERTAKING = [(job, at_s, 1) for job, at_s in FLOOD[1:]]
 _LONG = Job("long.0", "long", 9)
+_URGENT = Job("side.99", "side", 0, is_side=True)
 
 
 def stopped(starts=((_LONG, 0),), *more, fields=(), **call):
@@ -96,6 +106,8 @@ BAD = {
     "keys_take_turns": case([*FLOOD[:9], (Job("new.9", "new", 0), 1.8)], "fair"),
     "no_idle_capacity": case([(A, 0), (B, 2)]),
     "no_overtaking": case([(_LONG, 0), (FLOOD[0][0], 9), *_OVERTAKING], workers=2),
+    "urgent_events_go_first": with_priorities(*case([*FLOOD[:10], (_URGENT, 2)])),
+    "rates_are_reached": case(paced(0.9), limits={"rate": 8}),
     "batches_stay_large": case(_SMALL, "keyed", "batches"),
     "replays_are_exact": case([(A, 0)], **reading("replay", [A.name, A.name])),
     "backups_are_whole": case([(A, 0)], **reading("backup", [])),
@@ -113,6 +125,140 @@ BAD = {
 @pytest.mark.parametrize("rule", BAD)
 def test_a_rule_rejects_a_bad_history(rule):
     assert rule in broken(*BAD[rule])
+
+
+@pytest.mark.parametrize("rule", BAD)
+def test_a_rule_counts_what_it_judges(rule):
+    program, history = BAD[rule]
+    judge(program, history)
+    assert history.judged[rule] > 0
+
+
+@pytest.mark.parametrize(("start_s", "count"), [(0.5, 1), (2, 0), (9, 1)])
+def test_a_start_in_an_excuse_does_not_count_as_judged(start_s, count):
+    program, history = case([(A, start_s)], **split(0, 5, draining=1))
+    judge(program, history)
+    assert history.judged[STARTS] == 1
+    assert history.judged["no_idle_capacity"] == history.judged["no_overtaking"] == count
+
+
+@pytest.mark.parametrize(
+    ("programs", "judged", "rules"), [(20, 69, ["no_overtaking"]), (20, 71, []), (19, 0, [])]
+)
+def test_a_campaign_must_judge_most_starts_unless_it_is_small(programs, judged, rules):
+    counts = Counter({STARTS: 100, "no_idle_capacity": 100, "no_overtaking": judged})
+    assert too_lenient([counts] * programs) == rules
+
+
+def test_celery_workers_that_prefetch_must_not_leave_a_slot_idle():
+    assert "no_idle_capacity" in broken(*case([(_LONG, 0), (B, 9)], kind="celery", workers=2))
+
+
+@pytest.mark.parametrize(
+    ("starts", "limits", "rules"),
+    [
+        (paced(2), {"rate": 0.5}, set()),
+        (paced(2), {"rate": 20}, {"no_idle_capacity", "rates_are_reached"}),
+        ([(_LONG, 0), (B, 9, 1)], {"concurrency": 1}, set()),
+        ([(_LONG, 0), (B, 9, 1)], {"concurrency": 2}, {"no_idle_capacity"}),
+        ([(_LONG, 0), (B, 11, 1)], {"concurrency": 1}, {"no_idle_capacity"}),
+    ],
+)
+def test_a_limit_lets_events_wait_only_while_it_is_reached(starts, limits, rules):
+    assert broken(*case(starts, workers=2, limits=limits)) == rules
+
+
+@pytest.mark.parametrize(("interval_s", "is_broken"), [(1.2, False), (2.4, True)])
+def test_a_rate_must_be_reached_beside_less_urgent_jobs(interval_s, is_broken):
+    others = [(Job(f"s.{50 + n}", "s", 0.6, is_side=True), n * 0.6) for n in range(50)]
+    history = case([*paced(interval_s), *others], limits={"rate": 1})
+    rules = broken(*with_priorities(*history, is_side_low=True))
+    assert ("rates_are_reached" in rules) == is_broken
+
+
+def test_a_pause_of_one_topic_lets_no_event_of_another_wait():
+    assert broken(*with_priorities(*case([(_URGENT, 3)], limits={"pause": 0}))) == {
+        "no_idle_capacity"
+    }
+
+
+@pytest.mark.parametrize(
+    ("seconds", "next_s", "is_broken"), [(1, 35, True), (40, 35, False), (40, 65, True)]
+)
+def test_a_webhook_backs_off_only_after_a_timeout_and_not_for_ever(seconds, next_s, is_broken):
+    program, history = case([(Job("l.0", "l", seconds), 0), (B, next_s)], kind="webhook")
+    history.calls[0].has_failed = True
+    history.publishes[B].due_s = 31
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("flood", "is_broken"), [(7, False), (20, True)])
+def test_keys_take_turns_after_a_split(flood, is_broken):
+    history = case(
+        [*FLOOD[:flood], (Job("new.60", "new", 0), flood * 0.2)], "fair", **split(-2, -1)
+    )
+    assert ("keys_take_turns" in broken(*history)) == is_broken
+
+
+@pytest.mark.parametrize(("next_s", "is_broken"), [(9.5, False), (11, True)])
+def test_an_ordered_group_waits_only_for_the_partitions_earlier_job(next_s, is_broken):
+    history = case([(_LONG, 0), (B, next_s)], "ordered", workers=2)
+    assert ("no_idle_capacity" in broken(*history)) == is_broken
+
+
+@pytest.mark.parametrize("mode", ["keyed", "fair"])
+def test_a_free_key_must_not_be_overtaken(mode):
+    program, history = case([(A, 9), *_OVERTAKING], mode, workers=2)
+    assert "no_overtaking" in broken(program, history)
+
+
+@pytest.mark.parametrize(
+    ("starts", "is_broken"),
+    [([(A, 8)], False), ([(A, 11)], True), ([(A, 3), (B, 8)], True)],
+)
+def test_a_single_node_has_recovered_once_it_delivers(starts, is_broken):
+    assert ("no_idle_capacity" in broken(*case(starts, outages=[[0, 0, 2]]))) == is_broken
+
+
+@pytest.mark.parametrize(("start_s", "is_broken"), [(5, True), (20, False)])
+def test_a_frozen_worker_excuses_only_the_events_that_it_may_have_held(start_s, is_broken):
+    program, history = case([(A, start_s, 1)], workers=2)
+    program.settings = {}
+    history.lives[0].stalls.append((-1, 50))
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+def _killed_twice(jobs, starts, workers):
+    """Return a case in which the last two workers die at 1 and 2 s, each while it runs `jobs`."""
+    crashes = [(job, n, workers + n) for n in range(2) for job in jobs]
+    program, history = case([*crashes, *starts], workers=workers + 2)
+    for life in history.lives:
+        life.plan = Consumer("async", {"concurrency": 2})
+    for call in history.calls[: len(crashes)]:
+        call.life.was_killed = call.has_failed = True
+        call.life.left_s = call.end_s = call.start_s + 1
+    history.publishes[B].due_s = 4
+    return program, history
+
+
+@pytest.mark.parametrize(("busy_since_s", "is_broken"), [(3, False), (0, True)])
+def test_a_worker_does_not_idle_beside_a_job_that_is_older_than_an_isolation(
+    busy_since_s, is_broken
+):
+    busy = Job("l.5", "l", 20 - busy_since_s), busy_since_s
+    program, history = _killed_twice([A], [busy, (A, 20), (B, 20.2)], workers=1)
+    history.publishes[busy[0]].due_s = busy_since_s
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("workers", "is_broken"), [(4, False), (2, True)])
+def test_at_most_half_of_the_workers_run_a_job_alone(workers, is_broken):
+    jobs = [Job(f"l.{5 + n}", "l", 6) for n in range(2)]
+    program, history = _killed_twice(jobs, [(jobs[0], 4), (jobs[1], 4, 1), (B, 10)], workers)
+    for life in history.lives[2:workers]:
+        life.plan = Consumer("async", {"concurrency": 1})
+        history.calls.append(Call(jobs[0], life, 4.5, 10))
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
 @pytest.mark.parametrize(("flood", "is_broken"), [(9, False), (13, True)])
@@ -196,12 +342,12 @@ def test_one_busy_worker_may_leave_while_it_waits_to_run_an_isolated_job(
 ):
     killed = Job("k.0", "k", 5)
     starts = [(killed, n, 1 + n) for n in range(crashes)]
-    starts += [(Job(f"l.{2 + n}", "l", busy_s), 0, 3 + n) for n in range(leaving)]
+    starts += [(Job(f"l.{2 + n}", "l", busy_s), 2.6, 3 + n) for n in range(leaving)]
     program, history = case([*starts, (B, 20), (killed, 20.2)], workers=3 + leaving)
     history.lives[0].joined_s = 20
     for life in history.lives[3:]:
         life.plan = Consumer("async", {"concurrency": 2})
-        life.left_s = 20
+        life.joined_s, life.left_s = 2.6, 20
     history.publishes[B].called_s = history.publishes[B].acked_s = history.publishes[B].due_s = 3
     for end_s, life in enumerate(history.lives[1:3], 1):
         life.was_killed = True
@@ -287,6 +433,12 @@ def test_only_a_reset_between_two_starts_lets_a_rate_begin_again(reset_s, is_bro
     assert ("key_rate" in broken(*history)) == is_broken
 
 
+@pytest.mark.parametrize(("start_s", "is_broken"), [(1.11, False), (1.3, True)])
+def test_a_worker_starts_nothing_from_its_buffer_after_a_reset(start_s, is_broken):
+    history = case([(A, start_s), (A, 2)], spans=[Span("reset", (0,), 1, 1.1)])
+    assert ("no_needless_repeat" in broken(*history)) == is_broken
+
+
 @pytest.mark.parametrize(("next_s", "is_broken"), [(3.099, False), (3, True)])
 def test_a_stopped_webhook_holds_its_key_until_its_call_is_closed(next_s, is_broken):
     history = stopped([(_LONG, 0), (_NEXT, next_s)], "keyed", "webhook")
@@ -311,9 +463,18 @@ def test_an_outage_needs_a_shipped_alert(page, rules):
     assert broken(*case([], **reading("metrics in an outage", [page]))) == rules
 
 
-@pytest.mark.parametrize(("end_s", "rules"), [(4, set()), (30, {"no_idle_capacity"})])
-def test_a_split_may_hold_events_only_for_a_few_seconds(end_s, rules):
-    assert broken(*case([(A, end_s)], **split(0, end_s))) == rules
+@pytest.mark.parametrize(
+    ("start_s", "steps", "is_broken"),
+    [
+        (4, split(0, 4, draining=0), False),
+        (30, split(0, 30, draining=0), True),
+        (4, split(0, 4, copying=0, draining=3.9), True),
+        (4, split(4, 4.06), True),
+        (2, split(0, 0.06), True),
+    ],
+)
+def test_a_split_holds_events_only_in_its_last_phases_and_briefly(start_s, steps, is_broken):
+    assert ("no_idle_capacity" in broken(*case([(A, start_s)], **steps))) == is_broken
 
 
 @pytest.mark.parametrize(
@@ -385,7 +546,10 @@ def test_only_steps_that_have_overlapped_are_a_pair():
 def test_the_generator_uses_every_step_and_every_kind_of_consumer():
     programs = [generate(kind, seed) for kind in KINDS for seed in range(30)]
     assert {step[0] for one in programs for step in one.steps} == {*STEPS, "wait", "reach"}
-    assert {plan.kind for one in programs for _, plan in one.places} == set(pairs.CONSUMERS)
+    assert {plan.kind for one in programs for _, plan in one.places} == {
+        *pairs.CONSUMERS,
+        "prefetch",
+    }
 
 
 def test_every_public_operation_and_kind_of_consumer_has_a_step_or_an_exemption():

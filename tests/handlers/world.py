@@ -98,9 +98,9 @@ class World:
         topic, *side = program.topics_of(group)
         if group is program.groups[0]:
             await self.insist(self.db.create_topic, topic, program.partitions, **program.settings)
-        for urgent in side:
-            await self.insist(self.db.create_topic, urgent)
-            await self.insist(self.db.create_group, urgent, group.name)
+        for name in side:
+            await self.insist(self.db.create_topic, name)
+            await self.insist(self.db.create_group, name, group.name)
         if group.kinds == {"webhook"}:
             url = self.stage.endpoint
             await self.insist(self.db.webhooks.create, topic, group.name, url, mode=group.mode)
@@ -176,7 +176,7 @@ class World:
     def enter(self, span, phase):
         """Announce a step's phase, for which a later step may be waiting."""
         if phase not in span.phases:
-            span.phases.append(phase)
+            span.phases[phase] = trio.current_time()
             self._progress.set()
             self._progress = trio.Event()
 

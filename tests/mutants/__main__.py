@@ -1,16 +1,19 @@
 """Mutation testing: apply known bugs one at a time and check that a test catches each.
 
-    python -m tests.mutants [-j 2] [--controls] [NAME…]
+    python -m tests.mutants [-j 2] [--controls] [--random] [NAME…]
 
 Each mutant is applied to a private copy of the tree, where its tests must fail within its time
-budget. `--controls` first checks that those tests pass on unmodified code.
+budget. `--controls` first checks that those tests pass on unmodified code. `--random` tries random
+programs in the place of each mutant's own tests, until one fails.
 """
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,8 +26,16 @@ from rich.markup import escape
 from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 from rich.table import Table
 
-from tests.mutants.table import ROOT, Mutant, TableError, all_mutants
-from tests.mutants.trial import Trial, Verdict, copy_of, try_control, try_mutant
+from tests.mutants.table import ROOT, TABLES, Mutant, TableError, all_mutants, read_table
+from tests.mutants.trial import (
+    PROGRAMS_BUDGET_S,
+    Trial,
+    Verdict,
+    copy_of,
+    passing_programs,
+    try_control,
+    try_mutant,
+)
 
 T = TypeVar("T")
 
@@ -35,14 +46,15 @@ T = TypeVar("T")
     "-j", "jobs", type=click.IntRange(1, 64), default=2, help="Number of parallel trials."
 )
 @click.option("--controls", is_flag=True, help="First run the tests on unmodified code.")
+@click.option("--random", is_flag=True, help="Try random programs instead of each mutant's tests.")
 @click.option(
     "-v",
     "--verbose",
     is_flag=True,
     help="Show why each test failed, and the test output for uncaught mutants.",
 )
-def main(names: tuple[str, ...], jobs: int, *, controls: bool, verbose: bool) -> None:
-    """Apply the mutants NAMES (default: all) and check that a test catches each."""
+def main(names: tuple[str, ...], jobs: int, *, controls: bool, random: bool, verbose: bool) -> None:
+    """Apply the mutants or tables NAMES (default: all) and check that a test catches each."""
     console = Console()
     try:
         chosen = _chosen(all_mutants(), names)
@@ -51,6 +63,8 @@ def main(names: tuple[str, ...], jobs: int, *, controls: bool, verbose: bool) ->
             copy_of(ROOT, pristine)
             for mutant in chosen:
                 mutant.mutated(pristine)
+            if random:
+                chosen = _with_programs(console, pristine, chosen)
             unfit = _run_controls(console, pristine, chosen, jobs) if controls else 0
             failed = _run_mutants(console, pristine, chosen, jobs, verbose=verbose)
     except TableError as error:
@@ -59,10 +73,22 @@ def main(names: tuple[str, ...], jobs: int, *, controls: bool, verbose: bool) ->
 
 
 def _chosen(mutants: Sequence[Mutant], names: Sequence[str]) -> list[Mutant]:
+    tables = {path.name: path for path in TABLES.glob("*.toml")}
+    rows = [mutant.name for name in names if name in tables for mutant in read_table(tables[name])]
+    names = rows + [name for name in names if name not in tables]
     unknown = set(names) - {mutant.name for mutant in mutants}
     if unknown:
         raise click.UsageError(f"unknown mutants: {', '.join(sorted(unknown))}")
     return [mutant for mutant in mutants if not names or mutant.name in names]
+
+
+def _with_programs(console: Console, pristine: Path, chosen: Iterable[Mutant]) -> list[Mutant]:
+    """Return the mutants with the random programs as their checks."""
+    selection = passing_programs(pristine)
+    for option in selection[1:]:
+        console.print(f"fails without a bug: {option.partition('::')[2]}", markup=False)
+    check = shlex.join(selection)
+    return [replace(mutant, check=check, budget_s=PROGRAMS_BUDGET_S) for mutant in chosen]
 
 
 def _run_controls(console: Console, pristine: Path, chosen: Iterable[Mutant], jobs: int) -> int:

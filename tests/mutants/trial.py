@@ -33,6 +33,9 @@ PYTEST = (
 )
 #: The time limit on unmodified code, where a check runs to completion.
 CONTROL_BUDGET_S = 120
+#: The random programs of `--random`, and the time limit of all of them.
+PROGRAMS = "tests/handlers/test_programs.py::test_busy_workers_keep_the_rules"
+PROGRAMS_BUDGET_S = 600
 _FAILED = re.compile(r"^(?:FAILED|ERROR) (tests/.+?)(?: - (.*))?$", re.MULTILINE)
 _TESTS_FAILED = 1
 
@@ -89,6 +92,16 @@ def try_control(pristine: Path, selection: tuple[str, ...]) -> Trial:
         tree = Path(folder)
         copy_tree(pristine, tree)
         return _check(tree, selection, CONTROL_BUDGET_S)
+
+
+def passing_programs(pristine: Path) -> tuple[str, ...]:
+    """Select the random programs that pass on unmodified code. Only those can catch a mutant."""
+    trial = _check(pristine, (PROGRAMS, "--maxfail=0"), PROGRAMS_BUDGET_S)
+    if trial.verdict not in {Verdict.SURVIVED, Verdict.CAUGHT}:
+        raise RuntimeError(
+            f"the random programs did not run: {trial.verdict.value}\n{trial.output}"
+        )
+    return PROGRAMS, *(f"--deselect={test}" for test, _ in _FAILED.findall(trial.output))
 
 
 def imported_from(tree: Path) -> Path:
@@ -148,4 +161,13 @@ def copy_of(checkout: Path, target: Path) -> None:
         raise RuntimeError(f"tests would import {found} instead of the mutated copy")
 
 
-__all__ = ["ROOT", "Trial", "Verdict", "copy_of", "try_control", "try_mutant", "verdict_of"]
+__all__ = [
+    "ROOT",
+    "Trial",
+    "Verdict",
+    "copy_of",
+    "passing_programs",
+    "try_control",
+    "try_mutant",
+    "verdict_of",
+]

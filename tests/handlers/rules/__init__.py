@@ -1,27 +1,57 @@
-"""Judges a history. A rule is a generator of violations: a text, or a text with tags."""
+"""Judges a history. A rule yields violations (a text, or a text with tags), and counts of `Judged`."""
 
-from tests.handlers.history import Finding
+from collections import Counter
+from statistics import fmean
+
+from tests.handlers.history import Finding, Judged
 from tests.handlers.rules import starts, topic, waiting
 from tests.handlers.rules.conditions import Conditions, GroupView
 
 #: The rules that a busy machine can break, because they limit how long something takes.
 TIMED = frozenset(rule.__name__ for rule in (*waiting.RULES, *topic.TIMED_RULES))
+#: In `History.judged`: the first starts in groups with workers.
+STARTS = "starts"
+#: The least share of those that a rule on waiting must judge, in a campaign of so many programs.
+_SHARE = 0.7
+_PROGRAMS = 20
 
 
 def judge(program, history):
-    """Return all violations."""
+    """Return all violations, and note in the history how much was judged."""
+    history.judged = Counter()
     conditions = Conditions(program, history)
     findings = list(history.findings)
     for rule in (*topic.RULES, *topic.TIMED_RULES):
         findings += _apply(rule, conditions, "")
     for group in program.groups:
         view = GroupView(conditions, group)
+        history.judged[STARTS] += len(view.by_job) * group.has_workers
         for rule in (*starts.RULES, *waiting.RULES):
             findings += _apply(rule, view, f"{group.name}: ", *view.tags)
     return findings
 
 
+def too_lenient(counts):
+    """Return the rules on waiting that have judged too few starts, given each program's counts."""
+    if len(counts) < _PROGRAMS:
+        return []
+    return [name for name, share in shares(counts).items() if share < _SHARE]
+
+
+def shares(counts):
+    """Return the mean share of a program's starts that each rule on every start has judged.
+
+    A program weighs as much as any other, so that one flood in an outage cannot decide.
+    """
+    counts = [one for one in counts if one[STARTS]]
+    names = [rule.__name__ for rule in waiting.ON_EVERY_START] if counts else []
+    return {name: fmean(one[name] / one[STARTS] for one in counts) for name in names}
+
+
 def _apply(rule, subject, prefix, *common):
     for violation in rule(subject):
+        if isinstance(violation, Judged):
+            subject.history.judged[rule.__name__] += violation
+            continue
         text, *tags = (violation,) if isinstance(violation, str) else violation
         yield Finding(rule.__name__, prefix + text, frozenset({*common, *tags}))

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from functools import cached_property
-from math import inf
+from itertools import pairwise
+from math import inf, prod
 
 from tests.handlers.ledger import Ledger
 from tests.handlers.periods import at_least, overlap, union, widened
 from tests.handlers.programs import OVER_HTTP
+from tests.handlers.steps.growing import POLL_S
 
 #: After a machine has failed or returned: the failover, the grace period, and the clients' backoff.
 RECOVERY_S = 15.0
@@ -19,7 +21,10 @@ _MOVES = ("transfer", "drain", "rebalance", "add_machine", "change_workers", "fi
 _IDLE_S = 59.0
 #: A worker's ack that nobody awaits may wait for so long to share a commit. A crash then loses it.
 _LINGER_S = 0.25
-_GRACE_S = 5.0
+#: The node's default `lease_grace`.
+GRACE_S = 5.0
+#: I33's "pause of a few seconds".
+_SPLIT_S = 5.0
 _REAL_TRANSIT_S = 1.0
 _REAL_SLACK_S = 3.0
 
@@ -59,8 +64,31 @@ class Conditions:
             (begin_s, end_s)
             for begin_s, end_s in self.outages
             if not any(frozen_s == begin_s for frozen_s, _ in freezes)
-            and any(a <= end_s + 1 and end_s + _GRACE_S <= b for a, b in union(freezes))
+            and any(a <= end_s + 1 and end_s + GRACE_S <= b for a, b in union(freezes))
         ]
+
+    @cached_property
+    def split_pauses(self):
+        """When splits were draining, sealing or opening, but only the first seconds of each."""
+        # The step learns of a phase by asking, so it may miss a short one before the end.
+        late_s = POLL_S + 2 * self.program.producer_latency_s + self.slack_s
+        found = []
+        for span in self._split_spans:
+            times = [at_s for phase, at_s in span.phases.items() if phase not in {"copying", "end"}]
+            edges = pairwise([*times, span.end_s, span.end_s])
+            found += [(a - late_s, min(b, a + _SPLIT_S)) for a, b in edges]
+        return found
+
+    @cached_property
+    def _split_spans(self):
+        return [
+            one for one in self.history.spans if one.name == "split" and one.outcome != "skipped"
+        ]
+
+    def partitions_by(self, time_s):
+        """Return a multiple of each number of partitions that the topic has had until a time."""
+        factors = (one.arguments[0] for one in self._split_spans if one.begin_s <= time_s)
+        return self.program.partitions * prod(factors)
 
     def _without_majority(self):
         by_machine = defaultdict(list)
@@ -142,6 +170,9 @@ class GroupView:
         since_s = self.history.publishes[job].called_s
         killed = (one for one in self.lives if one.was_killed)
         return [one for one in killed if since_s < one.left_s <= calls[0].start_s]
+
+    def members(self, time_s):
+        return sum(one.joined_s <= time_s <= one.left_s for one in self.lives)
 
     def first_start_s(self, job):
         calls = self.by_job.get(job)

@@ -6,6 +6,7 @@ from collections import Counter
 from itertools import combinations, pairwise
 from math import inf
 
+from tests.handlers.history import Judged
 from tests.handlers.periods import overlap, widened
 from tests.handlers.programs import OVER_HTTP, TIMER_S, WORKERS
 
@@ -26,6 +27,7 @@ def every_job_is_done(view):
     losses = view.around.ledger.lost_by_kills(view.group)
     for job in (one for one in view.history.publishes if one in owed):
         calls = view.by_job.get(job, ())
+        yield Judged(1)
         if any(map(_may_have_succeeded, calls)):
             continue
         if (view.group.name, job.name) not in dead and (losses := losses - 1) < 0:
@@ -42,6 +44,7 @@ def _may_have_succeeded(call):
 def attempts_are_fair(view):
     """Only a job that is rejected, or keeps failing or killing its workers, is a dead letter."""
     for reading in view.history.read("dead letters"):
+        yield Judged(sum(name == view.group.name for name, _ in reading.value))
         for job in view.history.publishes:
             calls = view.by_job.get(job, ())
             failures = sum(one.has_failed or view.may_have_lost_lease(one) for one in calls)
@@ -57,6 +60,7 @@ def never_early(view):
         due_s = view.history.publishes[call.job].due_s
         # An event that has fired early may start at any time after that.
         has_fired = overlap(excused, view.history.publishes[call.job].called_s, call.start_s)
+        yield Judged(not has_fired)
         if call.start_s < due_s - 0.005 and not has_fired:
             yield f"{call.job.name} started at {call.start_s:.3f}, and was due at {due_s:.3f}"
 
@@ -69,6 +73,7 @@ def never_expired(view):
     for call in view.calls:
         end_s = view.history.publishes[call.job].expires_s
         is_excused = overlap([*wrong, *call.life.stalls], end_s, call.start_s)
+        yield Judged(end_s < inf and not is_excused)
         if call.start_s > end_s + 0.2 + view.around.transit_s and not is_excused:
             yield f"{call.job.name} started at {call.start_s:.3f}, and had expired at {end_s:.3f}"
 
@@ -83,11 +88,12 @@ def no_needless_repeat(view):
         for one in view.lives
         if one.plan.acks_early
     )
+    yield Judged(len(view.by_job))
     for job, calls in view.by_job.items():
         # After a reset, a dead letter that was retried runs both as itself and as its retry.
         is_doubled = job.then in {"reject", "crash"} and view.history.periods_of("retry_letters")
         for earlier, later in () if is_doubled and view.rewinds else pairwise(calls):
-            is_rewound = overlap(widened(view.rewinds, _SPREAD_S), earlier.start_s, later.start_s)
+            is_rewound = overlap(_rewinds(view, earlier.life), earlier.start_s, later.start_s)
             if earlier.has_failed or is_rewound or view.may_have_lost_lease(earlier):
                 continue
             if not overlap(view.resets, 0, earlier.start_s) or (copies := copies - 1) < 0:
@@ -96,10 +102,18 @@ def no_needless_repeat(view):
                 yield text, *view.about(later), *steps
 
 
+def _rewinds(view, life):
+    """Return when a consumer may have started events whose leases a reset or a restore had ended."""
+    is_told = life.plan.kind in {*WORKERS, "prefetch"} and not view.around.unsettled
+    is_told &= not (view.program.is_cluster or view.program.is_real)
+    return widened(view.rewinds, view.around.transit_s if is_told else _SPREAD_S)
+
+
 def transactions_commit_once(view):
     for reading in () if view.rewinds else view.history.read("receipts"):
         for job, calls in view.by_job.items():
             count = reading.value[f"{view.group.name} {job.name}"]
+            yield Judged(count > 0)
             if not any(one.has_committed for one in calls) <= count <= 1:
                 yield f"the transaction of {job.name} took effect {count} times"
 
@@ -125,6 +139,7 @@ def cancels_hold(view):
             is_forgotten = bool(ledger.possible_changes(job, change.returned_s, "erase"))
             is_forgotten |= overlap(view.rewinds, first_s, change.returned_s)
             is_forgotten &= first_s < change.returned_s + view.around.transit_s
+            yield Judged(not is_forgotten)
             if (change.outcome == "cancelled" and not is_forgotten) or (
                 is_late and not overlap(doubts, change.called_s, change.returned_s)
             ):
@@ -142,6 +157,7 @@ def stops_hold(view):
                 view.resets, stop.called_s, inf
             ):
                 continue
+            yield Judged(1)
             had_ended = all(
                 one.end_s < stop.returned_s for one in calls if one.start_s < stop.returned_s
             )
@@ -168,6 +184,7 @@ def _starts_after(view, call, stop):
 def only_stopped_handlers_are_told(view):
     for call in (one for one in view.calls if one.told_s < inf):
         changes = view.around.ledger.possible_changes(call.job, call.told_s, "cancel")
+        yield Judged(1)
         if not any(one.stops for one in changes):
             yield f"{call.job.name} was told to stop at {call.told_s:.3f}, and nobody had asked"
 
@@ -178,6 +195,7 @@ def revocations_hold(view):
         since_s = reading.end_s + view.around.slack_s
         for job in reading.value:
             start_s = view.first_start_s(job)
+            yield Judged(not overlap(view.around.restores, 0, start_s))
             if since_s < start_s < inf and not overlap(view.around.restores, 0, start_s):
                 yield f"{job.name} was revoked at {reading.end_s:.3f}, and started at {start_s:.3f}"
 
@@ -188,8 +206,8 @@ def _kills(view):
 
 def pauses_hold(view):
     lead_s = _SPREAD_S + view.around.transit_s
-    covers_side = view.group.kinds <= {"celery", "django"}
-    for call in view.calls if covers_side else view.main_calls:
+    yield Judged(len(view.limited("pause")))
+    for call in view.calls if view.group.controls_priorities else view.main_calls:
         span = call.start_s - lead_s, call.start_s
         # A node that is cut off delivers as before, until it learns of the pause.
         if view.loosest("pause", *span) == 0 and not overlap(view.around.unsettled, *span):
@@ -238,6 +256,7 @@ def key_order(view):
         for earlier, later in pairwise(judged):
             is_early = is_keyed and later.start_s < _held_until_s(view, earlier)
             is_wrong = is_early or view.precedes(later.job, earlier.job)
+            yield Judged(not overlap(excused, earlier.start_s, later.start_s))
             if is_wrong and not overlap(excused, earlier.start_s, later.start_s):
                 text = f"{later.job.name} started at {later.start_s:.3f}, after {earlier.job.name}"
                 yield text, *view.about(earlier), *view.about(later)
@@ -259,12 +278,14 @@ def _overruns(view, control, calls):
 
 
 def key_concurrency(view):
+    yield Judged(sum(_limit_for(view, "key_concurrency", one) < inf for one in view.main_calls))
     for key, calls in view.by_key.items():
         for count, call in _overruns(view, "key_concurrency", calls):
             yield f"{key} had {count} calls at {call.start_s:.3f}", *view.about(call)
 
 
 def group_concurrency(view):
+    yield Judged(sum(_limit_for(view, "concurrency", one) < inf for one in view.main_calls))
     for count, call in _overruns(view, "concurrency", view.main_calls):
         if not overlap(view.around.unsettled, call.start_s, call.start_s):
             yield f"{count} calls ran at {call.start_s:.3f}", *view.about(call)
@@ -279,6 +300,7 @@ def key_rate(view):
     for key, own in view.by_key.items():
         calls = [one for one in own if _is_charged_at_start(one)]
         calls = [one for one in calls if _limit_for(view, "key_rate", one) < inf]
+        yield Judged(len(calls))
         for (first, early), (last, late) in combinations(enumerate(calls), 2):
             span = early.start_s, late.start_s
             # A call can be charged just before a stall, and start just after it.
@@ -306,6 +328,7 @@ def group_rate(view):
     slots = sum(one.concurrency for one in view.group.consumers)
     slots *= 5 if "celery" in view.group.kinds else 1 + view.program.has_priorities
     calls = [one for one in view.main_calls if _limit_for(view, "rate", one) < inf]
+    yield Judged(len(calls))
     for (first, early), (last, late) in combinations(enumerate(calls), 2):
         span = early.start_s, late.start_s
         rate = view.loosest("rate", *span)
@@ -324,10 +347,8 @@ def keys_take_turns(view):
         return
     program = view.program
     slots = sum(one.concurrency * (1 + program.has_priorities) for one in view.group.consumers)
-    most = 2 + slots * (sum(program.machines) + program.partitions)
     excused = [*view.around.unsettled, *widened([*view.stalls, *_kills(view), *view.rewinds], 5)]
-    # A split multiplies the partitions, which take turns.
-    excused += [(begin_s, inf) for begin_s, _ in view.around.splits]
+    excused += view.around.split_pauses
     for job, publish in view.history.publishes.items():
         start_s = view.first_start_s(job)
         if (
@@ -340,7 +361,10 @@ def keys_take_turns(view):
             counts = Counter(others)
             # Turns are per partition. While each key of the job's partition takes its one turn, a
             # key of another partition may take one too.
-            ahead = len(counts) - 1 if program.partitions > 1 else 0
+            partitions = view.around.partitions_by(start_s)
+            most = 2 + slots * (sum(program.machines) + partitions)
+            ahead = len(counts) - 1 if partitions > 1 else 0
+            yield Judged(1)
             for key, count in counts.items():
                 if count > most + ahead:
                     yield f"{job.name} waited from {publish.acked_s:.3f} for {count} jobs of {key}"

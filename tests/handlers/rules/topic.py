@@ -6,6 +6,7 @@ import shutil
 from collections import Counter
 from math import inf
 
+from tests.handlers.history import Judged
 from tests.handlers.periods import overlap
 from tests.handlers.programs import TIMER_S
 from tests.support.prometheus import fired_if_lasting
@@ -40,6 +41,7 @@ def _compare(around, reading, must, may):
         "has the unexpected": listed.keys() - may,
         "repeats": {name for name in once if listed[name] > 1},
     }
+    yield Judged(1)
     for fault, names in faults.items():
         if names:
             text = f"the {reading.what} at {reading.begin_s:.3f} {fault} {len(names)} jobs"
@@ -98,6 +100,7 @@ def counts_are_exact(around):
         moves = [] if is_count else [*around.unsettled, *around.splits]
         if _has_occurrences(around, reading) or overlap(moves, reading.begin_s, reading.end_s):
             continue
+        yield Judged(1)
         pending, upcoming = (reading.value, None) if is_count else reading.value
         tags = around.about(*around.history.publishes)
         at = f"at {reading.begin_s:.3f}"
@@ -142,6 +145,7 @@ def lags_are_exact(around):
             most = inf if overlap(schedules, 0, reading.end_s) else len(stored)
             lag = reading.value.get(group.name)
             least = len(waiting) - around.ledger.lost_by_kills(group)
+            yield Judged(lag is not None)
             if lag is not None and not least <= lag <= most:
                 text = f"the lag of {group.name} is {lag} at {reading.begin_s:.3f}"
                 yield f"{text}, not {least} to {most}", *around.about(*history.publishes)
@@ -150,6 +154,7 @@ def lags_are_exact(around):
 def stories_are_found(around):
     for reading in _readings(around, "story"):
         job, is_found = reading.value
+        yield Judged(1)
         if not is_found and around.ledger.must_store(job, reading.begin_s, reading.end_s):
             yield f"{job.name} has no story at {reading.begin_s:.3f}", *around.about(job)
 
@@ -170,6 +175,7 @@ def new_groups_get_everything(around):
 
 def outages_raise_alerts(around):
     for reading in around.history.read("metrics in an outage") if shutil.which("promtool") else ():
+        yield Judged(1)
         if not fired_if_lasting(dict(enumerate(reading.value)), minutes=6):
             has_workers = any("chronosdb_worker_up" in page for page in filter(None, reading.value))
             text = f"nothing served at {reading.end_s:.1f}, and no alert fires"
@@ -186,6 +192,7 @@ def publishes_are_served(around):
         allowed_s += _THAW_S * (via == "thawed")
         is_slow = span[1] - span[0] > allowed_s and not overlap(around.unsettled, *span)
         is_slow &= via not in {"celery", "django"}  # They send a batch task by task.
+        yield Judged(not overlap(around.down, *span))
         if (error or is_slow) and not overlap(around.down, *span):
             text = f"a publish through {via} took from {span[0]:.1f} to {span[1]:.1f}"
             yield f"{text}: {error or 'it succeeded'}", via, *around.steps_during(*span)
@@ -198,6 +205,7 @@ def right_clocks_are_trusted(around):
             (begin_s, end_s + 15) for n, begin_s, end_s in around.history.outages if n != number
         ]
         others += [*around.history.periods_of("add_machine", "busy_port"), *around.restores]
+        yield Judged(not overlap(others, reading.begin_s, reading.end_s))
         if fenced and not overlap(others, reading.begin_s, reading.end_s):
             yield f"the wrong clock of machine {number + 1} has got {fenced} fenced"
 
@@ -211,6 +219,7 @@ def operations_succeed(around):
             "done",
             "skipped",
         }
+        yield Judged(span.name in {"split", "backup"})
         if has_failed and not overlap(excused, span.begin_s, span.end_s):
             yield f"the {span.name} at {span.begin_s:.1f} has ended as {span.outcome}", span.name
 

@@ -23,8 +23,11 @@ async def deploy(world, _span, place):
     await world.replace(process)
 
 
-async def freeze_consumer(world, _span, place, seconds):
+async def freeze_consumer(world, _span, place, seconds, uncounted_s=0):
+    """Stop a process. With `uncounted_s` its machine is suspended, and its clock misses that time."""
     world.consumers[place].stall(seconds)
+    if uncounted_s:
+        world.consumers[place].connections.suspend(seconds, uncounted_s)
     await trio.sleep(seconds)
 
 

@@ -27,6 +27,8 @@ STEPS = (
 )
 SPLIT_PHASES = ("copying", "draining", "sealing", "opening")
 PARTITIONS_MAX = 12
+#: The longest time between two questions about a split.
+POLL_S = 0.1
 #: A step follows its moves for this long. They must end only when all faults are over.
 _FOLLOW_S = 15
 _REMOVE_S = 150
@@ -46,7 +48,7 @@ async def split(world, span, factor):
             while (status := await world.insist(db.split_status, topic)).phase in SPLIT_PHASES:
                 world.enter(span, status.phase)
                 # The later phases are short, and the earlier ones can take minutes.
-                await trio.sleep(0.005 if trio.current_time() < span.begin_s + 3 else 0.1)
+                await trio.sleep(0.005 if trio.current_time() < span.begin_s + 3 else POLL_S)
         span.outcome = "done" if status.partitions == target else f"{status.phase}: {status.detail}"
 
 
