@@ -83,7 +83,7 @@ def _long_jobs_among_quick_ones(w):
     if rng.random() < 0.5:
         w.backlog(slots, 3, (0.2,))
     for _ in range(2):
-        quick = w.jobs(rng.choice((0, 40, 150)), rng.choice((0, 0, 0.02)))
+        quick = w.jobs(rng.choice((0, 40, 400, 400)), rng.choice((0, 0, 0, 0.005)))
         slow = w.jobs(rng.choice((4, 20)) * slots, rng.choice((0.2, 0.4)))
         w.add("flood", "native", quick + w.jobs(1, 8) + slow, then_s=rng.choice((1, 6)))
 
@@ -91,10 +91,12 @@ def _long_jobs_among_quick_ones(w):
 def _other_consumers(w):
     """Let a worker share its group with one that pulls or prefetches, beside an older library."""
     rng = w.rng
-    others = rng.choice(([Consumer("pull")], w.workers((1, 2), kinds=["prefetch"], movable=True)))
+    pull = Consumer("pull", {"late_s": rng.choice((0, 4, 4))})
+    others = rng.choice(([pull], w.workers((1, 2), kinds=["prefetch"], movable=True)))
     slots = w.group(w.workers((1,), slots=(1,)) + others)
     for _ in range(3):
-        w.add("flood", "native", w.jobs(slots - 1, 4) + w.jobs(3 * slots, 0.2), then_s=4)
+        short = w.jobs(rng.choice((1, 3)) * slots, 0.2)
+        w.add("flood", "native", w.jobs(slots - 1, 6) + short, then_s=5)
     if rng.random() < 0.5:
         batches = Consumer("batches", {"max_stall": 60, "is_older": rng.random() < 0.7})
         w.program.groups.append(Group("g1", rng.choice(("keyed", "fair")), (batches,)))
@@ -107,15 +109,16 @@ def _bad_deploys(w):
     workers = w.workers((2, 2, 3), slots=(2, 4))
     slots = w.group(workers)
     killed = range(len(workers) - (rng.random() < 0.4))
-    w.add("long_jobs", "native", w.jobs(rng.choice((2, 3)), 20), then_s=0.5)
+    splits = rng.random() < 0.4
+    w.add("long_jobs", "native", w.jobs(rng.choice((2, 3)), 4 if splits else 20), then_s=0.5)
     for wait_s in (rng.choice((1.2, 2)), 0.2):
         for place in killed:
             w.add("kill_consumer", place)
         w.add("wait", wait_s)
-    if rng.random() < 0.4:  # No worker is empty when the killed jobs come back.
-        w.add("long_jobs", "native", w.jobs(len(workers), 8))
+    if not splits and rng.random() < 0.6:  # No worker is empty when the killed jobs come back.
+        w.add("trickle", "native", w.jobs(len(workers), 8), 0.05)
     w.add("wait", 1.5)
-    if rng.random() < 0.4:
+    if splits:
         w.add("split", 2, then_s=1)
     w.backlog(slots, 15, (2,))
 
@@ -138,10 +141,12 @@ def _controls(w):
 def _suspends(w):
     """Reset a group while a worker's machine is suspended, and one of its jobs comes to an end."""
     prefetching = w.workers((1,), kinds=["prefetch"], movable=False)
-    slots = w.group(w.rng.choice((prefetching, w.workers((1, 2)))))
-    w.backlog(slots, 4, (0.15,))
-    w.add("freeze_consumer", 0, 0.2, 60)
-    w.add("reset", 0)
+    slots = w.group(w.rng.choice((prefetching, w.workers((1,)), w.workers((1, 2)))))
+    w.backlog(slots, 3, (0.1,))
+    for _ in range(2):
+        w.add("freeze_consumer", 0, 0.1, 60)
+        w.add("reset", 0, then_s=4)
+        w.backlog(slots, 3, (0.1,))
 
 
 _SITUATIONS = (

@@ -365,6 +365,9 @@ class PullProcess(InProcess):
 
     async def consume(self):
         self._join()
+        if late_s := self.life.plan.options.get("late_s"):
+            self.life.joined_s += late_s
+            await trio.sleep(late_s)
         while self.life.left_s == inf:
             answer = await self._post("pull", 10, wait="5s")
             for event in answer.get("events", ()):

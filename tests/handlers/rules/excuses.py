@@ -253,7 +253,9 @@ def _is_one_too_many(view, call):
         if one.life is not call.life and at_s < min(one.end_s, one.life.left_s)
         if at_s < one.start_s + _ALONE_S and len(_crashes(view, one)) > 1
     }
-    count = sum(one.joined_s - MOVE_S <= at_s <= one.left_s + MOVE_S for one in view.lives)
+    # The node chose the worker at some time after it had missed the last one that ran the job.
+    since_s = _crashes(view, call)[-1].life.left_s + _RECONNECT_S / 2
+    count = sum(one.joined_s < at_s + MOVE_S and since_s < one.left_s for one in view.lives)
     return len(alone) >= max(1, count // 2)
 
 
