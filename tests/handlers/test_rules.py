@@ -220,6 +220,19 @@ def test_a_single_node_has_recovered_once_it_delivers(starts, is_broken):
     assert ("no_idle_capacity" in broken(*case(starts, outages=[[0, 0, 2]]))) == is_broken
 
 
+@pytest.mark.parametrize(("start_s", "is_broken"), [(8, False), (11, True)])
+def test_a_job_that_a_pull_may_hold_waits_out_the_grace_period(start_s, is_broken):
+    history = case([(A, 3), (B, start_s)], kind="pull", outages=[[0, 0, 2]])
+    assert ("no_idle_capacity" in broken(*history)) == is_broken
+
+
+@pytest.mark.parametrize(("left_s", "is_broken"), [(4.5, False), (1, True)])
+def test_a_partition_of_an_ordered_group_may_wait_until_its_worker_has_left(left_s, is_broken):
+    program, history = case([(A, 5)], "ordered", workers=2)
+    history.lives[1].left_s = left_s
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("start_s", "is_broken"), [(5, True), (20, False)])
 def test_a_frozen_worker_excuses_only_the_events_that_it_may_have_held(start_s, is_broken):
     program, history = case([(A, start_s, 1)], workers=2)

@@ -37,7 +37,7 @@ def excused(view, job):
     is_held = view.group.mode == "ordered" or view.limited("concurrency")
     start_s = inf if is_held else view.first_start_s(job)
     silences = [(a, b) for a, b, lost_s in _silences(view) if lost_s <= start_s]
-    return [*_standstills(view), *_recoveries(view, _queue_of(view, job)), *silences]
+    return [*_standstills(view), *_recoveries(view, job), *silences]
 
 
 @lru_cache(maxsize=1)
@@ -63,19 +63,29 @@ def _queue_of(view, job):
     return job.is_side, _partition(job.key, view.around.partitions_by(inf))
 
 
-@lru_cache(maxsize=64)
-def _recoveries(view, queue):
-    """Return when a partition's leader was away or changing.
+def _recoveries(view, job):
+    """Return when a job's leader was away or changing.
 
-    A single node has no failover. It has recovered once a job of the partition starts.
+    A single node has no failover, and has recovered once a job of the partition starts. But a job
+    that it may have sent waits out the grace period, unless every worker reports what it holds.
     """
     if not _is_simple(view):
         return view.around.unsettled
-    starts = [one.start_s for one in view.calls if _queue_of(view, one.job) == queue]
-    return [
-        (begin_s, min([end_s + _BACKOFF_S + GRACE_S, *(s for s in starts if s > end_s)]))
-        for begin_s, end_s in [*view.around.outages, *view.around.restores]
-    ]
+    absent = [*view.stalls, *((one.left_s, one.left_s + GRACE_S) for one in view.lives)]
+    found = []
+    for begin_s, end_s in [*view.around.outages, *view.around.restores]:
+        until_s = end_s + _BACKOFF_S + GRACE_S
+        is_mute = view.group.kinds & set(OVER_HTTP) or overlap(absent, begin_s, until_s)
+        if not (is_mute and view.history.publishes[job].called_s < end_s):
+            until_s = min(until_s, _next_start_s(view, _queue_of(view, job), end_s))
+        found.append((begin_s, until_s))
+    return found
+
+
+@lru_cache(maxsize=256)
+def _next_start_s(view, queue, after_s):
+    later = (one for one in view.calls if one.start_s > after_s)
+    return next((one.start_s for one in later if _queue_of(view, one.job) == queue), inf)
 
 
 @lru_cache(maxsize=1)
@@ -141,6 +151,8 @@ def waits_for_others(view, job, until_s):
     earlier = [call for one in mates for call in view.by_job.get(one, ()) if call.start_s < until_s]
     rate = view.tightest("key_rate", 0, until_s)
     found = [(0, max(one.start_s for one in earlier) + 1 / rate)] if earlier else []
+    if view.group.mode == "ordered":
+        found.append((0, _reassigned_s(view, view.first_start_s(job))))
     # An earlier job that has expired or was cancelled in the end was the one that waited.
     for other in (one for one in mates if view.first_start_s(one) > until_s):
         if other is not job and not view.precedes(job, other):
@@ -149,6 +161,14 @@ def waits_for_others(view, job, until_s):
     if limit < inf:
         found += at_least(limit, [(one.start_s, _freed_s(view, one)) for one in earlier])
     return found
+
+
+def _reassigned_s(view, by_s):
+    """Return when an ordered group's partitions last changed workers. A job's worker is known since."""
+    changes = [at_s for life in view.lives for at_s in (life.joined_s, life.left_s)]
+    changes += [one.end_s for one in view.calls if one.end_s > one.life.left_s]
+    changes += [end_s for _, end_s in [*view.stalls, *view.around.splits, *view.around.outages]]
+    return max((at_s for at_s in changes if at_s <= by_s), default=0)
 
 
 def _line_of(view, job):

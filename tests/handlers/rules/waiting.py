@@ -222,10 +222,11 @@ def urgent_events_go_first(view):
     passing = [one for one in view.calls if program.is_less_urgent(one.job)]
     kept = _KeptByFrozen(view)
     for job, begin_s, end_s in (one for one in _waits(view) if not program.is_less_urgent(one.job)):
+        since_s = begin_s + view.around.transit_s  # No worker can know of the job before.
         starts = [
             one.start_s
             for one in passing
-            if begin_s < one.start_s < end_s and _may_run(view, job, one.life)
+            if since_s < one.start_s < end_s and _may_run(view, job, one.life)
         ]
         is_long = starts and starts[-1] - starts[0] > _PASSED_S + view.around.slack_s
         if is_long and not kept.excuses(job, starts[0], starts[-1]):
