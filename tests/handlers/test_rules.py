@@ -360,7 +360,8 @@ def test_one_busy_worker_may_leave_while_it_waits_to_run_an_isolated_job(
     history.lives[0].joined_s = 20
     for life in history.lives[3:]:
         life.plan = Consumer("async", {"concurrency": 2})
-        life.joined_s, life.left_s = 2.6, 20
+        life.joined_s = 2.6
+        life.left_s = 20
     history.publishes[B].called_s = history.publishes[B].acked_s = history.publishes[B].due_s = 3
     for end_s, life in enumerate(history.lives[1:3], 1):
         life.was_killed = True
@@ -491,7 +492,7 @@ def test_a_split_holds_events_only_in_its_last_phases_and_briefly(start_s, steps
 
 
 @pytest.mark.parametrize(
-    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-5, 7, True)]
+    ("killed_s", "start_s", "is_broken"), [(0.9, 7, False), (0.9, 10, True), (-0.7, 7, True)]
 )
 def test_a_split_waits_for_a_worker_that_has_just_died(killed_s, start_s, is_broken):
     program, history = case([(A, start_s, 1)], workers=2, **split(1, 1.1))

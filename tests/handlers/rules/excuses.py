@@ -47,7 +47,7 @@ def _standstills(view):
     for life in (one for one in view.lives if one.was_killed):
         found.append((life.left_s, life.left_s + MOVE_S))
         # A split changes the leader, which waits for the reports of those it has not missed.
-        missed = life.left_s, _missed_s(view, life) + 2
+        missed = life.left_s, _missed_s(view, life) + MOVE_S * (1 + (life.plan.kind in OVER_HTTP))
         met = [one for one in view.around.splits if overlap([one], *missed)]
         found += [(begin_s, end_s + GRACE_S + MOVE_S) for begin_s, end_s in met]
     for timeout_s, answers in _timeouts(view):

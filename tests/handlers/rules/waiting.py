@@ -199,7 +199,8 @@ def no_overtaking(view):
 
 def _is_later(view, wait, call):
     """Tell whether a call's job was behind a waiting one in the queue of their partition."""
-    job, other = wait.job, call.job
+    job = wait.job
+    other = call.job
     if not view.precedes(job, other):
         return False
     if (
