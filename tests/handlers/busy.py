@@ -115,7 +115,7 @@ def _bad_deploys(w):
         for place in killed:
             w.add("kill_consumer", place)
         w.add("wait", wait_s)
-    if not splits and rng.random() < 0.6:  # No worker is empty when the killed jobs come back.
+    if not splits and w.program.seed % 2:  # No worker is empty when the killed jobs come back.
         w.add("trickle", "native", w.jobs(len(workers), 8), 0.05)
     w.add("wait", 1.5)
     if splits:
