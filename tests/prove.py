@@ -111,7 +111,8 @@ def _specification(nodes: int, per_minute: float, budget: Budget) -> list[str]:
 
 
 def _handlers(budget: Budget) -> list[str]:
-    seeds = f"cluster:{_seeds(budget, 0.4)}", f"node:{_seeds(budget, 4)}"
+    kinds = {"cluster": 0.4, "node": 4, "busy": 1.4}
+    seeds = (f"{kind}:{_seeds(budget, per_minute)}" for kind, per_minute in kinds.items())
     return ["tests.handlers", *seeds, "-j", str(budget.jobs)]
 
 

@@ -581,3 +581,13 @@ def test_every_public_operation_and_kind_of_consumer_has_a_step_or_an_exemption(
     public = {name for name in public if not name.rpartition(".")[2].startswith("_")}
     assert public == coverage.EXERCISED.keys() ^ coverage.EXEMPT.keys()
     assert set(coverage.EXERCISED.values()) <= set(pairs.FEATURES)
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_only_a_late_ack_ends_the_lease_of_a_second_call(has_failed):
+    calls = [(A, 0), (A, 5, 1), (B, 5.1, 1)]
+    program, history = case(calls, "fair", workers=2, limits={"key_concurrency": 1})
+    history.lives[0].stalls.append((0.1, 5))
+    history.lives[0].evicted_s.append(1)
+    history.calls[0].has_failed = has_failed
+    assert ("key_concurrency" in broken(program, history)) == has_failed

@@ -274,7 +274,14 @@ def _overruns(view, control, calls):
         running = [end_s for end_s in running if end_s > call.start_s]
         if len(running) >= _limit_for(view, control, call):
             yield len(running) + 1, call
-        running.append(_held_until_s(view, call))
+        running.append(min(_held_until_s(view, call), _late_ack_s(view, call)))
+
+
+def _late_ack_s(view, call):
+    """Return from when the ack of an earlier call, which had lost its lease, can end this one's."""
+    earlier = (one for one in view.by_job[call.job] if one.start_s < call.start_s)
+    acked = (one for one in earlier if not (one.has_failed or one.life.was_killed))
+    return min((one.end_s for one in acked if view.may_have_lost_lease(one)), default=inf)
 
 
 def key_concurrency(view):
