@@ -79,7 +79,9 @@ def _limited_urgent_events(w):
 
 def _long_jobs_among_quick_ones(w):
     rng = w.rng
-    slots = w.group(w.workers((2, 2, 3), credits=rng.choice((None, None, 100))))
+    # With a rate of its own, a handler sets no windows, and the node has to take its events back.
+    options = {"credits": rng.choice((None, None, 100)), "rate": rng.choice((None, 10**6))}
+    slots = w.group(w.workers((2, 2, 3), **options))
     if rng.random() < 0.5:
         w.backlog(slots, 3, (0.2,))
     for _ in range(2):

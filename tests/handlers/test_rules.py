@@ -591,3 +591,12 @@ def test_only_a_late_ack_ends_the_lease_of_a_second_call(has_failed):
     history.lives[0].evicted_s.append(1)
     history.calls[0].has_failed = has_failed
     assert ("key_concurrency" in broken(program, history)) == has_failed
+
+
+@pytest.mark.parametrize(("ahead_s", "is_broken"), [(8.9, False), (0.1, True)])
+def test_a_job_is_overtaken_only_once_it_is_the_first_in_line(ahead_s, is_broken):
+    early, (ahead, _), (waiting, _), *others = [(job, 0) for job, _ in FLOOD]
+    passing = [(job, 8.9 if n else 0.1, 1) for n, (job, _) in enumerate(others[:9])]
+    calls = sorted([early, (ahead, ahead_s), (waiting, 9), *passing], key=lambda one: one[1])
+    passed = [one.text for one in judge(*case(calls, workers=2)) if one.rule == "no_overtaking"]
+    assert any(waiting.name in text for text in passed) == is_broken

@@ -192,9 +192,27 @@ def no_overtaking(view):
             if wait.begin_s < call.start_s < wait.end_s and _is_later(view, wait, call)
             if not (call.life in crashed and view.members(call.start_s) == 1)
         ]
+        if len(starts) > slots:
+            first_s = _first_in_line_s(view, wait, firsts)
+            starts = [start_s for start_s in starts if start_s >= first_s]
         late = [start_s for start_s in starts if start_s > starts[0] + allowed_s]
         if len(late) > slots and not kept.excuses(wait.job, late[0], late[-1]):
             yield _passed(view, wait.job, starts, "later")
+
+
+def _first_in_line_s(view, wait, firsts):
+    """Return when the last job started that was ahead of a waiting one in its partition.
+
+    Until then, that one was being passed too, and is judged for it. Jobs that have been handed back
+    wait in the queue with good reason, and may be passed once more when they are sent again.
+    """
+    ahead = (
+        call.start_s
+        for call in firsts
+        if call.start_s < wait.end_s and view.precedes(call.job, wait.job)
+        if excuses.is_together(call.job, wait.job, view.around.partitions_by(call.start_s))
+    )
+    return max(ahead, default=0)
 
 
 def _is_later(view, wait, call):
