@@ -65,6 +65,8 @@ def _is_usable(workload, rng):
         other_s = run_ideal(replace(workload, topics=topics), owners, Random(trial).shuffle)
         if any(figure.share > 0.95 for figure in _figures(workload, other_s, ideal_s)):
             return False
+        if any(figure.share > 1 for figure in _figures(workload, ideal_s, other_s)):
+            return False
     return True
 
 
