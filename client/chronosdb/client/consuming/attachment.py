@@ -194,13 +194,8 @@ class Attachment:
             lambda request: m.Recall(request, self.subscription, count)
         )
 
-    def ack(
-        self, source: Source, runs: list[Run], *, background: bool = False
-    ) -> list[ResponseFuture]:
-        """Queue ack requests for ranges of events, and return one response future per request.
-
-        The node may delay its response to a request that holds only `background` acks.
-        """
+    def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
+        """Queue ack requests for ranges of events, and return one response future per request."""
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
@@ -209,9 +204,20 @@ class Attachment:
                 queued, reply = self._queue_ack(source)
             queued += part
             replies.append(reply)
-            if not (background or reply.resolved):
+            if not reply.resolved:
                 self._awaited.add(reply)
         return replies
+
+    def ack_in_background(self, source: Source, run: Run) -> ResponseFuture:
+        """Queue one range. The node may delay its response to a request that has only such acks."""
+        queued, reply = self._queued_acks.get(source) or self._queue_ack(source)
+        if queued and queued[-1][1] == run[0]:
+            queued[-1] = queued[-1][0], run[1]
+            return reply
+        if len(queued) >= MAX_RUNS:
+            queued, reply = self._queue_ack(source)
+        queued.append(run)
+        return reply
 
     def nack(self, source: Source, position: int, attempt: int, verdict: Verdict) -> ResponseFuture:
         """Request redelivery of one event, or its dead-lettering."""

@@ -42,7 +42,7 @@ class BackgroundAcks:
         if attachment is None:
             self._postpone(source, [run])
             return
-        [reply] = attachment.ack(source, [run], background=True)
+        reply = attachment.ack_in_background(source, run)
         if (sent := self._sent.get(reply)) is not None:
             sent[1].append(run)
         else:

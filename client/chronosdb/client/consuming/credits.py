@@ -80,6 +80,11 @@ class Credits:
             return False
         return any(not account.available for account in self._accounts)
 
+    def has_no_grant(self) -> bool:
+        """Tell quickly that `next_grant` would return 0, as for most events of an only node."""
+        spare = self.capacity - self.granted - self.buffered - self.held
+        return self.buffered > 0 and 2 * spare < self.capacity and len(self._accounts) == 1
+
     def add(self) -> NodeCredits:
         """Start tracking flow-control credits for another node, and return its counters."""
         account = NodeCredits()

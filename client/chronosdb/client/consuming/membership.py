@@ -231,6 +231,8 @@ class Membership:
 
     def return_credits(self) -> None:
         """Let the nodes send more events, now that acks or nacks have made room for them."""
+        if self._inbox.credits.has_no_grant():
+            return
         for subscription in self._subscriptions.values():
             subscription.return_credits()
         if self._inbox.credits.starved:

@@ -12,7 +12,6 @@ from typing import Final, Self, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
-from anyio.lowlevel import current_token
 
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
@@ -25,6 +24,7 @@ from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
+from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.common.arguments import check_count, check_credits, span_ms
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
@@ -69,7 +69,7 @@ class Subscription:
         self._inbox = inbox
         self.supervised = False
         #: Like `anyio.current_time`, which looks for the event loop each time.
-        self._now = current_token().backend_class.current_time
+        self._now = loop_clock()
         #: When the event loop last ran other tasks during a receive.
         self._yielded_s = 0.0
 

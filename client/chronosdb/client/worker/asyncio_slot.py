@@ -38,6 +38,7 @@ class AsyncioSlot(Slot):
     ) -> None:
         super().__init__(handler, middleware, db, new_bridge)
         self._task = _current_task()
+        self._loop = self._task.get_loop()
         self._layers = self.invoke
         #: The scope around each call, with its middleware.
         self._call = CallScope()
@@ -68,7 +69,7 @@ class AsyncioSlot(Slot):
     async def _invoke_adopted(self, event: Delivery) -> object:
         """Make a call in the slot's scope, which `_unwind` enters only in order to cancel it."""
         assert self._adopter is not None
-        self._adopter.add(task := _current_task())
+        self._adopter.add(task := _current_task(self._loop))
         try:
             return await self._call.run(task, self._layers(event))
         finally:
@@ -147,7 +148,7 @@ class AsyncioSlot(Slot):
         return await self._refuse()
 
 
-def _current_task() -> asyncio.Task[Any]:
-    task = asyncio.current_task()
+def _current_task(loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Task[Any]:
+    task = asyncio.current_task(loop)
     assert task is not None
     return task

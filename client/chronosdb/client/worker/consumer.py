@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Final
 
 import anyio
-from anyio.lowlevel import checkpoint_if_cancelled, current_token
+from anyio.lowlevel import checkpoint_if_cancelled
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
@@ -17,6 +17,7 @@ from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.contexts import run_in
 from chronosdb.client.runtime.errors import leaf_exceptions
+from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
@@ -59,7 +60,7 @@ class Consumer:
         self._new_slot = new_slot
         self._on_start = on_start
         self._on_call = on_call
-        self._now = current_token().backend_class.current_time
+        self._now = loop_clock()
         #: The deadline of each running call, earliest first.
         self._running: dict[Slot, float] = {}
         #: With `strict_concurrency`: the threads whose calls run on after their timeout, each with
