@@ -133,9 +133,14 @@ export class Api {
     }
   }
 
-  /** Send further requests to the next node. */
-  moveOn(): void {
-    this.#current = (this.#current + 1) % this.nodes;
+  /**
+   * Send further requests to the first node, from the current one on, that is not in `tried`, and
+   * add it there. Once all nodes are, begin again.
+   */
+  moveToUntried(tried: Set<number>): void {
+    if (tried.size === this.nodes) tried.clear();
+    while (tried.has(this.#current)) this.#current = (this.#current + 1) % this.nodes;
+    tried.add(this.#current);
   }
 
   checkOpen(): void {

@@ -6,8 +6,8 @@ import type { AddressInfo } from "node:net";
 import { text } from "node:stream/consumers";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { ChronosError } from "../src/index.js";
-import { client, fails, gate, given, setUp, until } from "./support.js";
+import type { ChronosError, Client } from "../src/index.js";
+import { client, fails, gate, given, outcome, setUp, until } from "./support.js";
 
 describe("a worker", () => {
   it("only reports a hanging call, unless the program uses `closed`", async (t) => {
@@ -48,15 +48,57 @@ describe("an idle pull", { concurrency: true }, () => {
   });
 });
 
+describe("a worker whose pulls leave out partitions", { concurrency: true }, () => {
+  // Only the last node reaches all leaders. During each pull, another request finds its own node.
+  for (const [serving, expected] of [
+    [0, [0, 1, 2]],
+    [1, [0, 1, 2]],
+    [2, [0, 2]],
+  ] as const) {
+    it(`asks each node once, while other requests move to node ${serving}`, async (t) => {
+      const { db, topic } = await setUp(t);
+      await db.publish(topic, { id: "a", json: 1 });
+      const asked: number[] = [];
+      const node = (index: number) =>
+        intercept({}, async (path) => {
+          if (path.endsWith(topic)) return index === serving ? undefined : [503, ""];
+          if (!path.endsWith("/pull")) return undefined;
+          asked.push(index);
+          if (index === 2) return undefined;
+          await far.topic(topic);
+          return [200, JSON.stringify({ events: [], unreachable: [0] })];
+        });
+      const far: Client = await client(t, (await Promise.all([0, 1, 2].map(node))).join());
+      far.worker(topic, "g", () => undefined);
+      await until(() => asked.length >= expected.length);
+      assert.deepEqual(asked.slice(0, expected.length), expected);
+      await outcome(db, topic, "a", "acked");
+    });
+  }
+});
+
 /** Start a proxy that answers each pull with 504 after a while, and records its wait. */
 async function proxy(headers: http.OutgoingHttpHeaders) {
   const waitsMs: number[] = [];
+  const url = await intercept(headers, async (path, body) => {
+    if (!path.endsWith("/pull")) return undefined;
+    waitsMs.push(parseInt((JSON.parse(body) as { wait: string }).wait));
+    await sleep(1200);
+    return [504, ""];
+  });
+  return { url, waitsMs };
+}
+
+/** Start a proxy that passes a request on unless `respond` answers it. Return its URL. */
+async function intercept(
+  headers: http.OutgoingHttpHeaders,
+  respond: (path: string, body: string) => Promise<[status: number, body: string] | undefined>,
+) {
   async function serve(request: http.IncomingMessage, response: http.ServerResponse) {
     const body = await text(request);
-    if (request.url?.endsWith("/pull")) {
-      waitsMs.push(parseInt((JSON.parse(body) as { wait: string }).wait));
-      await sleep(1200);
-      response.writeHead(504, headers).end();
+    const own = await respond(String(request.url), body);
+    if (own) {
+      response.writeHead(own[0], headers).end(own[1]);
       return;
     }
     const options = { method: request.method, headers: { "content-type": "application/json" } };
@@ -70,5 +112,5 @@ async function proxy(headers: http.OutgoingHttpHeaders) {
   const server = http.createServer((request, response) => void serve(request, response));
   await once(server.listen(0, "127.0.0.1").unref(), "listening");
   server.on("connection", (socket) => socket.unref());
-  return { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, waitsMs };
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
 }

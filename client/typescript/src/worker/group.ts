@@ -40,6 +40,11 @@ export class Group {
   #received = 0;
   /** The consecutive pulls that left out some partitions. */
   #partialPulls = 0;
+  /**
+   * The nodes that were asked since a pull last reached all partitions. Other requests change the
+   * current node too, so "the next node" could be the same one each time.
+   */
+  readonly #tried = new Set<number>();
 
   constructor(
     api: Api,
@@ -84,6 +89,7 @@ export class Group {
     const route = "POST /topics/{topic}/groups/{group}/pull";
     const timeoutMs = waitMs + (numbers ? OVERTIME_MS : ATTEMPT_MS);
     const sentAt = performance.now();
+    this.#api.moveToUntried(this.#tried);
     try {
       const { events, unreachable } = await this.#api.once(route, request, timeoutMs);
       if (numbers) this.#received = numbers.serial;
@@ -96,14 +102,11 @@ export class Group {
     }
   }
 
-  /**
-   * Move to the next node if a pull could not reach some partitions. Report it once if no node can.
-   */
+  /** Stay with a node that reaches all partitions. Report it once if no node does. */
   #noteUnreachable(partitions: number[] | undefined): void {
     this.#partialPulls = partitions ? this.#partialPulls + 1 : 0;
-    if (!partitions) return;
-    this.#api.moveOn();
-    if (this.#partialPulls !== this.nodes + 1) return;
+    if (!partitions) this.#tried.clear();
+    if (!partitions || this.#partialPulls !== this.nodes + 1) return;
     const message = `no node serves the partitions ${partitions.join(", ")}; the worker keeps trying`;
     this.#report(new ChronosError("overloaded", message, { retryable: true }));
   }
