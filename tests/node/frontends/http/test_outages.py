@@ -38,3 +38,22 @@ async def test_a_pull_lists_the_partitions_behind_a_broken_link(nodes):
     await trio.sleep(5)
     assert (await Api(near).post(PULL))["unreachable"] == [leaders.index(far.name)]
     assert "unreachable" not in await Api(controller).post(PULL)
+
+
+async def test_workers_on_one_node_do_not_wait_in_turn_behind_a_broken_link(nodes):
+    await nodes.topic("t", 3)
+    controller = await nodes.raft_leader()
+    near, far = (one for one in nodes.running if one is not controller)
+    await Api(near).post(PULL)
+    nodes.hosts.isolate(near.name, [far.name])
+    await trio.sleep(5)
+
+    async def pull(member):
+        worker = {"host": "h", "pid": 1, "member": member}
+        answer = await Api(near).post(PULL, wait="50s", worker=worker, serial=1, received=0)
+        assert answer["unreachable"]
+
+    with trio.fail_after(7):
+        async with trio.open_nursery() as nursery:
+            for member in "abcdef":
+                nursery.start_soon(pull, member)

@@ -137,12 +137,17 @@ class Puller:
     ) -> list[m.Deliver]:
         deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
         frames: list[m.Deliver] = []
-        with trio.move_on_at(deadline_s) as scope:
+
+        def next_deadline_s() -> float:
+            nonlocal deadline_s
+            if request.serial and self._missed(request.topic, failures):
+                deadline_s = min(deadline_s, trio.current_time() + _FAILING_S)
+            return deadline_s
+
+        with trio.move_on_at(next_deadline_s()) as scope:
             async with self._watching.exclusive((request.topic, request.group)):
                 while not frames and room():
-                    if request.serial and self._missed(request.topic, failures):
-                        deadline_s = min(deadline_s, trio.current_time() + _FAILING_S)
-                    scope.deadline = deadline_s
+                    scope.deadline = next_deadline_s()
                     try:
                         if ready := await self._watch(request, failures):
                             scope.deadline = math.inf  # Leased events must reach the client.
