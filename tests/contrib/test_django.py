@@ -144,25 +144,12 @@ class TestWithOneWorker:
         assert "the task was stopped" in result.errors[-1].traceback
         until(lambda: db.story("shared.default", result.id).groups[0].state == "stopped")
 
-    @pytest.mark.parametrize("cleanup_s", [0.01, pytest.param(600, marks=pytest.mark.long)])
-    def test_a_stop_cancels_an_async_task(self, jobs, db, worker, tmp_path, cleanup_s):
-        result = jobs.export.enqueue(str(tmp_path), cleanup_s)
-        until((tmp_path / "lock").exists)
-        db.cancel("shared.default", result.id, running=True)
-        assert finished(result).status == "FAILED"
-        assert "the task was stopped" in result.errors[-1].traceback
-        assert (tmp_path / "lock").exists() == (cleanup_s == 600)
-        if cleanup_s == 600:
-            until(lambda: f"'{result.id}' was cancelled, and its cleanup was cut" in worker.output)
-        until(lambda: db.story("shared.default", result.id).groups[0].state == "stopped")
-
     @pytest.mark.usefixtures("worker")
-    def test_a_stop_leaves_an_async_task_to_ask_if_it_has_its_event(self, jobs, db, tmp_path):
-        result = jobs.asks_for_stops.enqueue(str(tmp_path))
-        until((tmp_path / "asks").exists)
+    def test_an_async_task_that_does_not_ask_outlasts_a_stop(self, jobs, db, tmp_path):
+        result = jobs.ignores_stops.enqueue(str(tmp_path))
+        until((tmp_path / "runs").exists)
         db.cancel("shared.default", result.id, running=True)
-        assert finished(result).status == "FAILED"
-        assert (tmp_path / "saved").exists()
+        assert finished(result).status == "SUCCESSFUL"
 
     @pytest.mark.usefixtures("worker")
     def test_async_tasks_and_contexts(self, jobs):
@@ -289,9 +276,59 @@ def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site
     assert len(set(result.worker_ids)) == 2
 
 
+class TestWithAWorkerThatCancels:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def worker(jobs, tmp_path_factory, server):  # noqa: ARG004 - sets Django up
+        site = Site(tmp_path_factory.mktemp("site"), server, "cancels")
+        with site.configured(), site.worker("--async-cancel") as program:
+            yield program
+
+    @pytest.mark.parametrize("cleanup_s", [0.01, pytest.param(600, marks=pytest.mark.long)])
+    def test_a_stop_cancels_an_async_task(self, jobs, db, worker, tmp_path, cleanup_s):
+        result = jobs.export.enqueue(str(tmp_path), cleanup_s)
+        until((tmp_path / "lock").exists)
+        db.cancel("cancels.default", result.id, running=True)
+        assert finished(result).status == "FAILED"
+        assert "the task was stopped" in result.errors[-1].traceback
+        assert (tmp_path / "lock").exists() == (cleanup_s == 600)
+        if cleanup_s == 600:
+            until(lambda: f"'{result.id}' was cancelled, and its cleanup was cut" in worker.output)
+        until(lambda: db.story("cancels.default", result.id).groups[0].state == "stopped")
+
+    @pytest.mark.usefixtures("worker")
+    def test_a_stop_leaves_an_async_task_to_ask_if_it_has_its_event(self, jobs, db, tmp_path):
+        result = jobs.asks_for_stops.enqueue(str(tmp_path))
+        until((tmp_path / "asks").exists)
+        db.cancel("cancels.default", result.id, running=True)
+        assert finished(result).status == "FAILED"
+        assert (tmp_path / "saved").exists()
+
+
+@pytest.mark.long
+def test_an_async_task_can_succeed_after_its_timeout(jobs, site, tmp_path):
+    with site.worker("--timeout", "1", "--concurrency", "2") as worker:
+        result = jobs.hold_async.enqueue(str(tmp_path))
+        until(lambda: runs_in(tmp_path))
+        until(lambda: "TimeoutError" in worker.output)
+        (tmp_path / "go").touch()
+        assert finished(result).status == "SUCCESSFUL"
+    assert runs_in(tmp_path) == 1
+
+
+@pytest.mark.long
+def test_an_async_task_is_not_cancelled_when_the_grace_period_ends(jobs, site, tmp_path):
+    with site.worker("--grace", "0") as worker:
+        jobs.export.enqueue(str(tmp_path))
+        until((tmp_path / "lock").exists)
+        worker.process.terminate()
+        assert worker.process.wait(20) == 0
+    assert (tmp_path / "lock").exists()
+
+
 @pytest.mark.long
 def test_an_async_task_cleans_up_when_the_grace_period_ends(jobs, site, tmp_path):
-    with site.worker("--grace", "0") as worker:
+    with site.worker("--async-cancel", "--grace", "0") as worker:
         result = jobs.export.enqueue(str(tmp_path))
         until((tmp_path / "lock").exists)
         worker.process.terminate()
@@ -303,7 +340,7 @@ def test_an_async_task_cleans_up_when_the_grace_period_ends(jobs, site, tmp_path
 
 @pytest.mark.long
 def test_an_async_task_cleans_up_after_its_timeout_before_it_is_repeated(jobs, site, tmp_path):
-    with site.worker("--timeout", "2", "--concurrency", "2"):
+    with site.worker("--async-cancel", "--timeout", "2", "--concurrency", "2"):
         result = finished(jobs.export.enqueue(str(tmp_path)))
     assert result.return_value == "free"
 

@@ -1,4 +1,4 @@
-"""Cancels an `async def` task when it is stopped, times out or is interrupted (I37).
+"""`--async-cancel`: cancels an `async def` task that is stopped, times out or is interrupted (I37).
 
 Such a task runs on an event loop of its own, below a thread of the worker. The worker cannot cancel
 a thread, so its middleware passes the cancellation on.

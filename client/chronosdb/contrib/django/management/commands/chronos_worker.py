@@ -74,6 +74,11 @@ class Command(BaseCommand):
             metavar="DURATION",
             help="Time after which a task counts as crashed, and is repeated. Default: %(default)s.",
         )
+        add(
+            "--async-cancel",
+            action="store_true",
+            help="Cancel an async task that is stopped, or exceeds --grace or --timeout.",
+        )
         add("--no-relay", action="store_true", help="Leave the outbox to other processes.")
 
     @override
@@ -103,7 +108,8 @@ class Command(BaseCommand):
                 lifespan=lifespan,
                 concurrency=options["concurrency"],
             )
-            worker.middleware(cancel_async_tasks)
+            if options.get("async_cancel"):
+                worker.middleware(cancel_async_tasks)
             queues = _queues(backend, options["queue_name"])
             schedules = Convergence(backend)
             schedules.step()
