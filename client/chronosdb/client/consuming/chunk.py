@@ -49,6 +49,7 @@ class Chunk:
         "offsets",
         "partition",
         "permit_s",
+        "pinned",
         "positions",
         "published",
         "reserved",
@@ -113,10 +114,10 @@ class Chunk:
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.
         self.reserved: set[int] = set()
-        #: The reserved events that may go to another member. Other threads may add to it.
+        #: Those that may go to another member, and those that must stay. Other threads may add some.
         self.movable: set[int] = set()
-        #: The events whose leases are renewed up to `max_runtime`, such as those inside a `with`
-        #: block. Other threads may add to it.
+        self.pinned: set[int] = set()
+        #: The events whose leases are renewed up to `max_runtime`. Other threads may add to it.
         self.running: set[int] = set()
         #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
         #: block must not ack them.
@@ -198,8 +199,8 @@ class Chunk:
         return [i for i, mark in enumerate(marks) if mark == OPEN and i not in self.claiming]
 
     def unstarted(self) -> list[int]:
-        """Return the indices of the reserved events that still have their leases."""
-        return [index for index in sorted(self.reserved) if self.marks[index] == OPEN]
+        """Return the indices of the reserved events that still have their leases, unless pinned."""
+        return [index for index in sorted(self.reserved - self.pinned) if self.marks[index] == OPEN]
 
     def running_since(self) -> Iterator[tuple[float, int]]:
         """Yield the start time and the position of each event that the application works on."""

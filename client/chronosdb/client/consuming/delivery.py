@@ -282,6 +282,15 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         self._chunk.movable.add(self._index)
         return self._chunk.is_leased(self._index)
 
+    def pin(self) -> bool:
+        """Keep a reserved event here as if it had started, also during a pause. Thread-safe.
+
+        A crash does not count against it until `start`. If this returns False, the event may have
+        gone, which only `start` can tell.
+        """
+        self._chunk.pinned.add(self._index)
+        return self._chunk.is_leased(self._index) and not self._chunk.is_recalled
+
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`. Thread-safe."""
         self._chunk.running.add(self._index)

@@ -473,7 +473,7 @@ class Inbox:
 
     def _give_up(self, chunk: Chunk, indices: set[int]) -> None:
         """Release events that have left the buffer and not started, so that they never start."""
-        unstarted = [index for index in sorted(indices) if chunk.marks[index] == OPEN]
+        unstarted = [i for i in sorted(indices - chunk.pinned) if chunk.marks[i] == OPEN]
         chunk.release(unstarted, "unstarted")
         if chunk.movable:
             self._moved = set(filter(Chunk.waits_for_slot, (*self._moved, chunk)))

@@ -106,7 +106,7 @@ class Leases:
     def running(self, chunk: Chunk, now_s: float) -> list[int]:
         """Return the indices of the started events whose leases are still being renewed."""
         limits_s = self._by_chunk[chunk].limits_s
-        started = chunk.running - chunk.reserved
+        started = chunk.running - (chunk.reserved - chunk.pinned)
         return [i for i in chunk.held() if i in started and now_s < limits_s.get(i, math.inf)]
 
     def remaining(self, chunk: Chunk, now_s: float) -> Iterator[tuple[int, float]]:

@@ -158,6 +158,10 @@ class SyncDelivery:
         """Let a reserved event go to another member until it starts; see `Delivery.allow_move`."""
         return self._delivery.allow_move()
 
+    def pin(self) -> bool:
+        """Keep a reserved event here as if it had started; see `Delivery.pin`."""
+        return self._delivery.pin()
+
     def keep_alive(self) -> None:
         """Renew the lease until the event is settled, up to `max_runtime`."""
         self._delivery.keep_alive()
