@@ -227,8 +227,40 @@ class Collected(Task):
         return receive
 
 
+def run_batch(task, labels: list[str]) -> None:  # noqa: ARG001 - a batch names its task
+    note(",".join(sorted(labels)))
+    if "poison" in labels:
+        os.killpg(0, signal.SIGKILL)
+
+
+class Batched(Task):
+    """A task whose strategy gives all its messages to the pool at once, if the file "go" exists."""
+
+    def Strategy(self, _task, _app, consumer):  # noqa: N802 - Celery's name
+        held = []
+
+        def flush():
+            if held and Path("go").exists():
+                batch, held[:] = held[:], []
+                labels = [message.payload[0][0] for message in batch]
+                consumer.pool.apply_async(
+                    run_batch, (self, labels), callback=lambda _: [one.ack() for one in batch]
+                )
+
+        def receive(message, *_):
+            held.append(message)
+            note("collected")
+
+        consumer.timer.call_repeatedly(0.05, flush)
+        return receive
+
+
 #: Tasks whose start the broker cannot check. A worker has them only if a test asks for that.
-UNUSUAL = {"strategy": {"base": Collected}, "request": {"Request": OwnRequest}}
+UNUSUAL = {
+    "strategy": {"base": Collected},
+    "batch": {"base": Batched},
+    "request": {"Request": OwnRequest},
+}
 
 if settings := os.environ.get("TEST_CELERY"):
     settings = json.loads(settings)

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
@@ -50,6 +51,57 @@ def test_a_task_whose_start_is_not_checked_runs_once(make_site, db, name, kind, 
             (site.directory / "go").touch()
             until(lambda: not db.group(*place).lag)
     assert [site.counts()[label] for label in labels] == [1] * len(labels)
+
+
+@contextmanager
+def collecting(site, count):
+    """Run a worker from when it holds `count` tasks, and kill it when the block ends."""
+    before = site.counts()["collected"]
+    with site.worker("prefork", "-c", "1") as process:
+        until(lambda: site.counts()["collected"] >= before + count)
+        yield process
+
+
+def batches(site):
+    return [label for label in site.labels() if label != "collected"]
+
+
+def test_crashes_while_a_batch_waits_neither_split_nor_free_it(make_site, db, name):
+    site = make_site(unusual="batch", worker_prefetch_multiplier=0)
+    place = f"{name}.celery", "celery"
+    for label in "abcde":
+        site.app.send_task("unusual", [label])
+    for crashes in range(3):
+        with collecting(site, 1):
+            attempts = [one.outcome.attempt for one in db.group_events(*place, state="running")]
+            assert max(attempts, default=0) == min(crashes + 1, 2)
+            until(lambda: site.counts()["collected"] == 5 * (crashes + 1))  # noqa: B023
+    with collecting(site, 5):
+        db.pause_group(*place)
+        assert len(list(db.group_events(*place, state="running"))) == 5
+        (site.directory / "go").touch()
+        until(lambda: not db.group(*place).lag)
+    assert batches(site) == ["a,b,c,d,e"]
+
+
+def test_a_task_that_kills_its_batches_workers_ends_as_a_dead_letter_alone(make_site, db, name):
+    site = make_site(unusual="batch", worker_prefetch_multiplier=0)
+    topic = f"{name}.celery"
+    db.create_topic(topic, 1, max_attempts=1)
+    site.app.send_task("unusual", ["fine"])
+    poison = site.app.send_task("unusual", ["poison"])
+    for _ in range(2):
+        with collecting(site, 2) as process:
+            (site.directory / "go").touch()
+            process.wait(40)
+        (site.directory / "go").unlink()
+    with collecting(site, 1) as process:
+        (site.directory / "go").touch()
+        process.wait(40)
+    with site.worker("prefork", "-c", "1") as process:
+        until(lambda: process.poll() or not db.group(topic, "celery").lag)
+    assert sorted(batches(site)) == ["fine", "fine,poison", "fine,poison", "poison"]
+    assert [letter.message_id for letter in db.dlq.list(topic)] == [poison.id]
 
 
 def test_a_strategy_gets_its_whole_prefetch_count_beside_another_worker(make_site):

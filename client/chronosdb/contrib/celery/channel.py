@@ -453,6 +453,10 @@ class Channel(StdChannel):
             self._unacked.pop(delivery_tag, None)
         return may_start
 
+    def start_pinned(self, task: str | None) -> None:
+        """Note that a strategy runs its messages of a task, or of any; see the module `starts`."""
+        self._leases.start_pinned(task)
+
     def start_acked(
         self, delivery_tag: str, then: Callable[[bool], None], began: Callable[[], bool]
     ) -> None:

@@ -119,6 +119,9 @@ class Lease:
     started: bool
     #: Whether it may go to another worker until then.
     is_movable: bool = False
+    #: Whether it stays in this worker until then; see `Leases.hand_over`.
+    is_pinned: bool = False
+    task: str | None = None
 
     def allow_move(self) -> bool:
         """Let the message go to another worker until it starts. Return False if it has gone."""
@@ -236,11 +239,22 @@ class Leases:
     def hand_over(self, lease: Lease, task: object) -> bool:
         """Return whether a message may be given to its consumer.
 
-        The receipt of a task that may not be checked later counts as its start.
+        A task that may not be checked later must stay in this worker, so it starts at its receipt.
+        But further crashes would then count against a redelivered one that only waits, as for its
+        batch. That one is therefore pinned, and starts when it reaches the pool.
         """
         control = lease.feed.control
-        name = task if isinstance(task, str) else None
-        return control is None or name in control.checked or self.start(lease, ack=False)
+        lease.task = task if isinstance(task, str) else None
+        if control is None or lease.task in control.checked:
+            return True
+        lease.is_pinned = lease.event.attempt > 1 and lease.event.pin()
+        return lease.is_pinned or self.start(lease, ack=False)
+
+    def start_pinned(self, task: str | None) -> None:
+        """Start the pinned messages of a task, or all of them."""
+        for lease in list(self._held.values()):
+            if lease.is_pinned and not lease.started and task in {None, lease.task}:
+                self.start(lease, ack=False)
 
     def start(self, lease: Lease, *, ack: bool) -> bool:
         """Return whether a reserved message may start; see `Delivery.start`. Safe in any thread."""
@@ -339,7 +353,7 @@ class Leases:
             lost = lease.event
             lease.feed = feed
             lease.event = event
-        if lease.started:
+        if lease.started or (lease.is_pinned and not event.pin()):
             event.start()
         elif lease.is_movable:
             event.allow_move()

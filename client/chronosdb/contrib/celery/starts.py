@@ -6,8 +6,9 @@ without `acks_late` is also acked at that point, on condition that its lease sti
 never starts twice.
 
 Celery has no hook for that moment. So we wrap one method of each `Request`, until its first call.
-A strategy, request class or pool of the application's own may never call that method. The receipt of
-such a task therefore counts as its start, and nothing takes it back.
+A strategy, request class or pool of the application's own may never call that method. So nothing takes
+such a task back after its receipt. For the count of crashes (I19), it starts at that method, or when
+its strategy gives work to the pool.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from celery import signals
+from celery import Task, signals
 from celery.concurrency import solo, thread
 from celery.exceptions import TaskRevokedError
 
@@ -46,9 +47,24 @@ def check_starts(callback: object) -> StartControl:
     blocks = isinstance(consumer.pool, solo.TaskPool)
     checked = frozenset(name for name in consumer.app.tasks if runs_as_usual(consumer, name))
     if len(checked) < len(consumer.app.tasks):
+        pool = consumer.pool
+        if getattr(pool.apply_async, "func", None) is not _apply:
+            pool.apply_async = partial(_apply, consumer, pool.apply_async)
         # The pool's size says nothing of how many tasks a strategy wants, as for a batch.
         return StartControl(checked, blocks=blocks)
     return StartControl(checked | {None}, 2 * pool_size(worker), blocks)
+
+
+def _apply(
+    consumer: Any, apply: Callable[..., Any], target: Any, args: Any = None, *more: Any, **rest: Any
+) -> Any:
+    """Give work to the pool. If it comes from a strategy, start the tasks that it may be for."""
+    first = next(iter(args or ()), None)
+    is_request = isinstance(first, str) and first in consumer.app.tasks
+    channel: Any = getattr(consumer.task_consumer, "channel", None)
+    if not is_request and hasattr(channel, "start_pinned"):
+        channel.start_pinned(first.name if isinstance(first, Task) else None)
+    return apply(target, args, *more, **rest)
 
 
 def _on_received(sender: Any, request: Any, **_: Any) -> None:
