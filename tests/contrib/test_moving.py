@@ -14,12 +14,15 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 from celery.contrib.migrate import Filterer, migrate_task, migrate_tasks
 from kombu import Connection
 
 from chronosdb.client.sync import connect
 from tests.contrib.celery_brokers import RABBITMQ, Rabbit, redis_server
 from tests.contrib.celery_support import Site, close_clients, until
+from tests.support.http_api import Api
+from tests.support.in_process import broker
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
 
@@ -455,3 +458,20 @@ def test_an_import_repeats_a_finished_job_after_a_mistake(server, postgresql, na
         until(lambda: db.get(name, "1") is None or db.get(name, "1").state == "fired")
         run(f"{command} --replace" if mistake == "replace" else command, environment)
         until(lambda: [one.message_id for one in db.replay(name)] == ["1", "1"], timeout_s=10)
+
+
+async def test_the_default_dedup_window_is_as_long_as_the_guide_says(autojump_clock):
+    days = int(re.search(r"dedup window, which is (\d+) days by default", GUIDE)[1])
+    async with broker(autojump_clock) as node:
+        api = Api(node)
+        await api.put("/topics/reminders")
+
+        async def is_stored_after(seconds):
+            autojump_clock.jump(seconds)
+            await trio.sleep(30)
+            row = {"id": "1", "payload": "job"}
+            return not (await api.post("/topics/reminders/events", **row))["duplicate"]
+
+        assert await is_stored_after(0)
+        assert not await is_stored_after(days * 86400 - 3600)
+        assert await is_stored_after(2 * 3600)
