@@ -12,6 +12,7 @@ from itertools import count, cycle
 from random import Random
 
 from tests.spec.model import Settings
+from tests.spec.priority_model import QUEUE
 
 IDS = ("a", "b", "c", "d")
 KEYS = ("ann", "bob", "eve", None)
@@ -69,6 +70,8 @@ TABLE_SEEDS = 500
 SPLIT_SEEDS = 10**9
 #: From this seed on, every second program is about stopping running jobs.
 STOP_SEEDS = 2 * 10**9
+#: Above `TABLE_SEEDS`, the multiples of this also pause and resume a queue and its priorities.
+PRIORITY_EVERY = 7
 LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
 _CALLS = ("native", "blocking", "http")
 
@@ -147,6 +150,9 @@ class Generator:
         self._splits = Random(f"{seed} splits")
         has_splits = seed >= SPLIT_SEEDS or (seed > FIXED_SEEDS and self._splits.random() < 0.3)
         self._split_share = 0.06 if has_splits else 0
+        self._pauses = Random(f"{seed} priorities")
+        self._pause_share = 0.4 * (seed > TABLE_SEEDS and seed % PRIORITY_EVERY == 0)
+        self._integration = self._pauses.choice(("celery", "django"))
         self._has_schedules = seed % 2 == 1
         self._has_jitter = seed > FIXED_SEEDS and seed % 4 == 3
         self._lost = count(1000)
@@ -183,6 +189,8 @@ class Generator:
             )
             if self._has_schedules and self._aside.random() < 0.25:
                 yield "schedule", self._schedule()
+            if self._pauses.random() < self._pause_share:
+                yield "pause_priority", self._pause_priority()
             if self._aside.random() < 0.03:
                 yield "step_clock", self._step_clock()
             if rules.held and self._outages.random() < self._outage_share:
@@ -385,6 +393,13 @@ class Generator:
     def _pause_group(self):
         group = self._model.groups.get(name := self._group())
         return {"via": self._via(), "group": name, "paused": not (group and group.paused)}
+
+    def _pause_priority(self):
+        pick = self._pauses.choice
+        name = pick((QUEUE, QUEUE, "high", "high", "low"))
+        paused = pick((True, False, name == QUEUE))
+        via = pick(("native", "http"))
+        return {"via": via, "group": self._integration, "name": name, "paused": paused}
 
     def _limit_group(self):
         limits = {"rate": self._pick(None, 20), "concurrency": self._pick(None, 1, 2)}

@@ -17,6 +17,7 @@ from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, add_effect, commit, http_event
 from tests.spec.model import SLOW_RATE, Content, Effect, Model
+from tests.spec.priorities import TOPICS, Priorities
 from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
 from tests.support.webhooks import URL
@@ -36,6 +37,7 @@ class Rules:
         self._coverage = coverage
         self._consumers = {}
         self._schedules = Schedules(world)
+        self._priorities = {group: Priorities(world, group) for group in TOPICS}
         #: The deliveries that consumers hold, by group and event, oldest first.
         self.held = {}
         self._posts = Counter()
@@ -411,6 +413,9 @@ class Rules:
             own.paused = paused
             await trio.sleep(0.1)
 
+    async def pause_priority(self, via, group, name, paused):
+        await self._priorities[group].change(via, name, paused)
+
     async def limit_group(self, via, group, rate, concurrency):
         if own := self.model.groups.get(group):
             # The limit includes buffered events, which the model does not know.
@@ -710,5 +715,7 @@ class Rules:
         self._cover("audit", self.model.events)
         await audit.everything(self.world, self.model)
         await self._schedules.audit()
+        for priorities in self._priorities.values():
+            await priorities.audit()
         if fetch is not None:
             await audit.fetched(self.world, self.model, fetch % len(self.model.logs))

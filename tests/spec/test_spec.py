@@ -9,7 +9,7 @@ from chronosdb.client import Client
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from tests.spec import coverage, state_table
 from tests.spec.audit import Disagreement
-from tests.spec.generator import FIXED_SEEDS, SPLIT_SEEDS, STOP_SEEDS, THEMES
+from tests.spec.generator import FIXED_SEEDS, PRIORITY_EVERY, SPLIT_SEEDS, STOP_SEEDS, THEMES
 from tests.spec.model import Model, Settings
 from tests.spec.programs import Program, explore, run, shrink
 from tests.spec.rules import Rules
@@ -58,6 +58,11 @@ def test_splits_agree_with_the_model(seed):
 @pytest.mark.parametrize("seed", soak_after(2, range(STOP_SEEDS, STOP_SEEDS + 40, 2)))
 def test_stops_agree_with_the_model(seed):
     agrees(seed, 1)
+
+
+@pytest.mark.parametrize("number", soak_after(3, range(100, 120)))
+def test_pauses_of_priorities_agree_with_the_model(number):
+    agrees(number * PRIORITY_EVERY, 1)
 
 
 @pytest.mark.slow
