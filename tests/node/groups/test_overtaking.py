@@ -5,6 +5,7 @@ from itertools import pairwise
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from chronosdb.client.consuming.window import Window
 from chronosdb.node.groups.subscription import Subscription
@@ -144,6 +145,34 @@ async def test_slow_workers_serve_all_nodes_in_turn(nodes):
         await trio.sleep(15)
         started = Counter(partition_for(None, name.encode(), 3) for name in fleet.starts)
         assert min(started[partition] for partition in range(3)) >= 7
+
+
+async def test_a_node_that_sends_nothing_barely_delays_the_others(nodes, monkeypatch):
+    await nodes.topic(partitions=3)
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await db.publish_many("t", jobs([1] * 150))
+        await trio.sleep(1.5)
+        nodes_of = {}
+        answered = Window._answered
+
+        def is_silent(window):
+            return nodes_of.setdefault("first", window._connection) is window._connection
+
+        send = Window._make
+        monkeypatch.setattr(
+            Window, "_answered", lambda self, reply: is_silent(self) or answered(self, reply)
+        )
+        monkeypatch.setattr(
+            Window,
+            "_make",
+            lambda self, n: replace(
+                made := send(self, n), until=0 if is_silent(self) else made.until
+            ),
+        )
+        await trio.sleep(8.9)
+        assert len(fleet.starts) == 22
 
 
 async def test_slow_handlers_of_equal_priority_take_turns(node, db):

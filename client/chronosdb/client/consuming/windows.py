@@ -8,9 +8,14 @@ While it is busy the window is closed, and events wait in the node for whichever
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from chronosdb.client.consuming.attachment import Attachment
 from chronosdb.client.consuming.inbox import Inbox
+from chronosdb.client.runtime.threads import loop_clock
+
+#: After this time, the other nodes no longer wait for the one that was asked first. It may be frozen.
+_LEAD_S: Final = 0.02
 
 
 class Windows:
@@ -21,6 +26,8 @@ class Windows:
         self._attachments = attachments
         #: Counts the openings, to choose the node that is asked first.
         self._turn = 0
+        self._now_s = loop_clock()
+        self._lead_ends_s = 0.0
         #: Whether the other nodes are to be asked once that one has answered.
         self._asks_more = False
 
@@ -50,8 +57,9 @@ class Windows:
         # If all nodes were asked at once, the nearest would always win the slot.
         if room and len(closed) == len(nodes) > 1:
             self._turn += 1
+            self._lead_ends_s = self._now_s() + _LEAD_S
             del closed[self._turn % len(closed)]
-        elif not self._awaits_answer():
+        elif self._now_s() >= self._lead_ends_s or not self._awaits_answer():
             closed.clear()
         self._asks_more = bool(room and closed)
         for node, _ in nodes:

@@ -7,7 +7,8 @@ quickly again, the nodes' estimate is good enough, and saves the messages.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import Final
 
 import anyio
@@ -21,6 +22,10 @@ from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.turns import HandlerLane
 
 _TICK_S: Final = 0.1
+#: The ticks in which ended calls count towards a handler's speed. An urgent handler looks back less,
+#: because other workers start less urgent events while one of its own waits in a buffer.
+_TICKS: Final = 4
+_URGENT_TICKS: Final = 2
 #: Calls are quick if this many end in a tick, and at least one for each slot.
 _QUICK: Final = 8
 #: A handler stops being slow when it has not been found so for this many times as many calls.
@@ -36,9 +41,8 @@ class _Share:
     lane: HandlerLane | None
     inbox: Inbox
     windows: Windows
-    #: The count at the last tick, at the one before, and when the handler was last found slow.
-    at_tick: int = 0
-    at_tick_before: int = 0
+    #: The count at the last ticks, and when the handler was last found slow.
+    at_ticks: deque[int] = field(default_factory=lambda: deque([0] * _TICKS, _TICKS))
     when_slow: int | None = None
 
     @property
@@ -89,14 +93,14 @@ class Demand:
             ended = self._ended(share)
             quick = max(_QUICK, share.handler.concurrency)
             # A handler with a rate of its own waits for that, and not for a slot.
-            if not share.free and ended < share.at_tick + quick and share.handler.rate is None:
+            if not share.free and ended < share.at_ticks[-1] + quick and not share.handler.rate:
                 share.when_slow = ended
                 share.inbox.outdated = self._changed
             elif share.when_slow is not None and ended >= share.when_slow + _FORGET * quick:
                 share.when_slow = share.inbox.outdated = None
                 share.windows.set(None, is_idle=False)
-            is_active |= ended > share.at_tick or share.windows.is_asking
-            share.at_tick_before, share.at_tick = share.at_tick, ended
+            share.at_ticks.append(ended)
+            is_active |= ended > share.at_ticks[0] or share.windows.is_asking
         if self._has_slow:
             self._changed.fire()
         self._has_slow = any(share.when_slow is not None for share in self._shares)
@@ -115,10 +119,12 @@ class Demand:
         """
         if not self._has_slow:
             return
+        lowest = min(share.handler.priority for share in self._shares)
         for share in self._shares:
             if share.when_slow is not None and not share.inbox.closed:
+                ticks = _TICKS if share.handler.priority == lowest else _URGENT_TICKS
                 # One call that has ended says nothing of the handler's speed.
-                ahead = max(0, self._ended(share) - share.at_tick_before - 1)
+                ahead = max(0, self._ended(share) - share.at_ticks[-ticks] - 1)
                 share.windows.set(share.free + ahead, is_idle=share.free > 0)
                 if ahead or share.windows.is_asking:
                     self._active.fire()  # A tick must end this.
