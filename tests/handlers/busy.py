@@ -10,6 +10,9 @@ from random import Random
 
 from tests.handlers.programs import WORKERS, Consumer, Group, Job, Program
 
+#: With a rate of its own, a handler sets no windows, and the node has to take its events back.
+_NO_WINDOWS = 10**6
+
 
 def generate_busy(seed):
     rng = Random(f"busy {seed}")
@@ -79,8 +82,7 @@ def _limited_urgent_events(w):
 
 def _long_jobs_among_quick_ones(w):
     rng = w.rng
-    # With a rate of its own, a handler sets no windows, and the node has to take its events back.
-    options = {"credits": rng.choice((None, None, 100)), "rate": rng.choice((None, 10**6))}
+    options = {"credits": rng.choice((None, None, 100)), "rate": rng.choice((None, _NO_WINDOWS))}
     slots = w.group(w.workers((2, 2, 3), **options))
     if rng.random() < 0.5:
         w.backlog(slots, 3, (0.2,))
@@ -95,7 +97,7 @@ def _other_consumers(w):
     rng = w.rng
     pull = Consumer("pull", {"late_s": rng.choice((0, 4, 4))})
     others = rng.choice(([pull], w.workers((1, 2), kinds=["prefetch"], movable=True)))
-    slots = w.group(w.workers((1,), slots=(1,)) + others)
+    slots = w.group(w.workers((1,), slots=(1,), rate=_NO_WINDOWS) + others)
     for _ in range(3):
         short = w.jobs(rng.choice((1, 3)) * slots, 0.2)
         w.add("flood", "native", w.jobs(slots - 1, 6) + short, then_s=5)

@@ -600,3 +600,10 @@ def test_a_job_is_overtaken_only_once_it_is_the_first_in_line(ahead_s, is_broken
     calls = sorted([early, (ahead, ahead_s), (waiting, 9), *passing], key=lambda one: one[1])
     passed = [one.text for one in judge(*case(calls, workers=2)) if one.rule == "no_overtaking"]
     assert any(waiting.name in text for text in passed) == is_broken
+
+
+@pytest.mark.parametrize(("start_s", "is_broken"), [(3, False), (5, True)])
+def test_a_split_takes_a_groups_concurrency_only_briefly(start_s, is_broken):
+    fields = split(0.3, 1.2, draining=0.5, opening=1)
+    program, history = case([(A, 0), (B, start_s)], limits={"concurrency": 2}, **fields)
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken

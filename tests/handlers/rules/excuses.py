@@ -24,6 +24,7 @@ _PROBE_S = 30.0
 _ANSWERS = 60
 #: The node's default `reconnect_grace`.
 _RECONNECT_S = 0.5
+_MOVED_S = 1.5
 #: An isolated event runs alone for at least this long.
 _ALONE_S = 5.0
 
@@ -133,6 +134,8 @@ def limit_is_reached(view, is_side):
     running = [(one.start_s, _freed_s(view, one)) for one in calls]
     for limit, *period in view.timeline("concurrency"):
         reached = at_least(limit, running) if limit < inf else []
+        # The leases of a partition that is split count twice, until its next leader has them.
+        reached += [(a, b + _MOVED_S) for a, b in view.around.split_pauses if limit < inf]
         found += [(max(a, period[0]), min(b, period[1])) for a, b in reached]
     for rate, begin_s, end_s in view.timeline("rate"):
         next_s = -inf
@@ -167,7 +170,8 @@ def _reassigned_s(view, by_s):
     """Return when an ordered group's partitions last changed workers. A job's worker is known since."""
     changes = [at_s for life in view.lives for at_s in (life.joined_s, life.left_s)]
     changes += [one.end_s for one in view.calls if one.end_s > one.life.left_s]
-    changes += [end_s for _, end_s in [*view.stalls, *view.around.splits, *view.around.outages]]
+    changes += [end_s for _, end_s in [*view.stalls, *view.around.splits]]
+    changes += [min(end_s, by_s) for begin_s, end_s in view.around.outages if begin_s <= by_s]
     return max((at_s for at_s in changes if at_s <= by_s), default=0)
 
 
