@@ -1,6 +1,6 @@
 """How many events each handler can start soon, for the windows of `consuming/windows.py`.
 
-A handler is *slow* once all the slots that it could use were taken while few calls ended. It then
+A handler is *slow* once all the slots that it could use are taken, and calls last over two ticks. It then
 wants an event for each free slot, plus as many as have ended in the last moments. When calls end
 quickly again, the nodes' estimate is good enough, and saves the messages.
 """
@@ -26,10 +26,8 @@ _TICK_S: Final = 0.1
 #: because other workers start less urgent events while one of its own waits in a buffer.
 _TICKS: Final = 4
 _URGENT_TICKS: Final = 2
-#: Calls are quick if this many end in a tick, and at least one for each slot.
-_QUICK: Final = 8
-#: A handler stops being slow when it has not been found so for this many times as many calls.
-_FORGET: Final = 4
+#: A handler stops being slow when it has not been found so for this many calls, or 4 for each slot.
+_FORGET: Final = 32
 
 
 @dataclass(slots=True)
@@ -91,12 +89,12 @@ class Demand:
         is_active = False
         for share in self._shares:
             ended = self._ended(share)
-            quick = max(_QUICK, share.handler.concurrency)
+            slots = share.handler.concurrency
             # A handler with a rate of its own waits for that, and not for a slot.
-            if not share.free and ended < share.at_ticks[-1] + quick and not share.handler.rate:
+            if not share.free and ended < share.at_ticks[-2] + slots and not share.handler.rate:
                 share.when_slow = ended
                 share.inbox.outdated = self._changed
-            elif share.when_slow is not None and ended >= share.when_slow + _FORGET * quick:
+            elif share.when_slow is not None and ended >= share.when_slow + max(_FORGET, 4 * slots):
                 share.when_slow = share.inbox.outdated = None
                 share.windows.set(None, is_idle=False)
             share.at_ticks.append(ended)
