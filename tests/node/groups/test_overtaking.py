@@ -7,6 +7,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.consuming.window import Window
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.members import Member
@@ -173,6 +174,33 @@ async def test_a_node_that_sends_nothing_barely_delays_the_others(nodes, monkeyp
         )
         await trio.sleep(8.9)
         assert len(fleet.starts) == 22
+
+
+async def test_the_events_of_a_silent_node_do_not_keep_a_slot_empty(nodes, monkeypatch):
+    await nodes.topic(partitions=3)
+    async with nodes.library() as db, fleet_of(nodes) as fleet:
+        for _ in range(2):
+            await fleet.add()
+        await db.publish_many("t", jobs([1] * 150))
+        await trio.sleep(1.5)
+        silent = []
+        note_delivery = Starts.note_delivery
+
+        def hear_all_but_one(starts, age_s):
+            silent[:] = silent or [starts]
+            if starts is not silent[0]:
+                note_delivery(starts, age_s)
+
+        monkeypatch.setattr(Starts, "note_delivery", hear_all_but_one)
+        monkeypatch.setattr(Starts, "_ping", unless(silent, Starts._ping))
+        monkeypatch.setattr(Starts, "_end_wait", unless(silent, Starts._end_wait))
+        monkeypatch.setattr(Subscription, "take_back", lambda *_: None)
+        await trio.sleep(9)
+        assert len(fleet.starts) >= 20
+
+
+def unless(excluded, method):
+    return lambda one, *arguments: one in excluded or method(one, *arguments)
 
 
 async def test_slow_handlers_of_equal_priority_take_turns(node, db):

@@ -76,7 +76,7 @@ class Chunk:
         #: If starts are announced to the node: the object that does so, and the number that it
         #: gives to this chunk's first event.
         self.starts = attachment.starts
-        self.number = attachment.received
+        self.number = 0 if self.starts is None else self.starts.received
         #: Set once the leases have moved to another node or connection. Only the events that had
         #: started keep theirs.
         self.has_moved = False

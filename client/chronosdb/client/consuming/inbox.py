@@ -164,6 +164,7 @@ class Inbox:
         """Move the events of a node that does not answer to the back of the buffer."""
         self._chunks = deque(sorted(self._chunks, key=lambda chunk: chunk.starts is starts))
         self._notify()
+        self.outdate_windows()
 
     async def changed(self) -> None:
         """Wait for any change to the buffer. Unlike `wait`, this does not count as being idle."""

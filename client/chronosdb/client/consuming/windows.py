@@ -16,6 +16,8 @@ from chronosdb.client.runtime.threads import loop_clock
 
 #: After this time, the other nodes no longer wait for the one that was asked first. It may be frozen.
 _LEAD_S: Final = 0.02
+#: Buffered events that have waited this long for a sign of life from their node fill no slot.
+_STUCK_S: Final = 0.1
 
 
 class Windows:
@@ -39,6 +41,11 @@ class Windows:
     def _awaits_answer(self) -> bool:
         return any(one.window.is_asking(one.received) for one in self._attachments() if one.window)
 
+    def _stuck(self, node: Attachment) -> int:
+        since_s = None if node.starts is None else node.starts.waiting_since_s
+        is_silent = since_s is not None and self._now_s() >= since_s + _STUCK_S
+        return node.account.buffered if is_silent else 0
+
     def set(self, wanted: int | None, *, is_idle: bool) -> None:
         """Buffer `wanted` events, and hand back a surplus. With None, the nodes decide.
 
@@ -52,7 +59,7 @@ class Windows:
             return
         inbox = self._inbox
         buffered = inbox.credits.buffered + sum(len(chunk.claiming) for chunk in inbox.leases)
-        room = max(0, wanted - buffered)
+        room = max(0, wanted - buffered + sum(self._stuck(node) for node, _ in nodes))
         closed = [node for node, window in nodes if window and window.is_closed(node.received)]
         # If all nodes were asked at once, the nearest would always win the slot.
         if room and len(closed) == len(nodes) > 1:
