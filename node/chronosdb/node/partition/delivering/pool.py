@@ -70,8 +70,8 @@ class Pool:
     def offer(self, member: Member) -> None:
         """Note that a member may have capacity or be idle, and wake the waiting partitions.
 
-        They take turns, so that none waits for another's backlog. Turns alone would make the events
-        of a busier partition wait far longer, so every other delivery goes to the oldest event.
+        Partitions are served round robin, so that none starves. That alone would delay the events
+        of a busy one, so every second delivery comes from the partition with the oldest event.
         """
         if self.sole is None:
             self._ready[member.id] = member
