@@ -283,8 +283,11 @@ class Http:
 class Kafka:
     """A Kafka producer, which chooses the partition itself."""
 
-    def __init__(self, world):
+    def __init__(self, world, last_partition=None):
+        """With `last_partition`, first send that one a record that cancels nothing."""
         self._world = world
+        self._last_partition = last_partition
+        self.knows_count = False
 
     async def publish(self, content, partition):
         """Return whether the record was accepted."""
@@ -298,6 +301,10 @@ class Kafka:
     async def _produce(self, partition, content, value, **options):
         key = content.key and content.key.encode()
         async with self._world.kafka(partition) as raw:
+            if self._last_partition:  # It is refused if another node leads that partition.
+                nothing = record(None, key=b"unused", event_id="unused")
+                result = await raw.produce(nothing, partition=self._last_partition)
+                self.knows_count = not result.error_code
             one = record(value, key=key, event_id=content.id, **options)
             code = (await raw.produce(one, partition=partition)).error_code
         assert code in {0, _INVALID_RECORD}, code

@@ -269,11 +269,12 @@ class Model:
         self._store(content, partition)
         return "stored"
 
-    def produce(self, content, partition):
+    def produce(self, content, partition, knows_count=False):
         """Publish a Kafka producer's record. After a split, it may be stored in another partition."""
         if not self._former_counts:
             return self.publish(content, partition)
-        if content.key and self.now == self._split_at:  # The next step of time ends this.
+        # The next step of time ends the forwarding.
+        if content.key and self.now == self._split_at and not knows_count:
             checksum = zlib.crc32(content.key.encode())
             if any(checksum % count == partition for count in self._former_counts):
                 partition = checksum % len(self.logs)

@@ -156,8 +156,11 @@ class Rules:
         elif via == "transaction":
             await self._transact(self.world.db.transaction(), effect)
         elif via == "kafka":
-            accepted = await Kafka(self.world).publish(content, partition)
-            expect("Kafka publish", accepted, model.produce(content, partition) != "conflict")
+            # Every other producer first shows that it knows all partitions.
+            kafka = Kafka(self.world, len(model.logs) - 1 if content.number % 2 else None)
+            accepted = await kafka.publish(content, partition)
+            answer = model.produce(content, partition, kafka.knows_count)
+            expect("Kafka publish", accepted, answer != "conflict")
         else:
             answer = await self._via(via).publish(effect)
             expect(effect.verb, answer, getattr(model, effect.verb)(content))

@@ -125,6 +125,35 @@ async def test_a_record_stays_where_it_was_sent_once_producers_know_the_count(cl
         assert sorted(await stored(db)) == [(0, KEY, b"late"), (1, KEY, b"elsewhere")]
 
 
+@pytest.mark.parametrize(("timestamp", "partition"), [(1000, 0), (999, 3)])
+async def test_only_records_from_before_one_for_a_new_partition_are_forwarded(
+    clock, timestamp, partition
+):
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.split_topic("t", 4)
+        await raw.produce(record(b"proof", timestamp=1000), partition=1)
+        result = await raw.produce(record(key=KEY, timestamp=timestamp))
+        assert result.base_offset == (0 if partition == 0 else -1)
+        assert (partition, KEY, b"v") in await stored(db)
+
+
+async def test_one_producer_proves_nothing_about_another(clock):
+    async with kafka_broker(clock) as (node, db, raw):
+        await db.split_topic("t", 4)
+        await raw.produce(record(b"proof"), partition=1)
+        await (await RawKafka.connect(node)).produce(record(key=KEY))
+        assert (3, KEY, b"v") in await stored(db)
+
+
+async def test_a_producer_that_knew_of_one_split_may_not_know_of_the_next(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.split_topic("t", 2)
+        await raw.produce(record(b"proof"), partition=1)
+        await db.split_topic("t", 4)
+        await raw.produce(record(key=KEY), partition=1)
+        assert (3, KEY, b"v") in await stored(db)
+
+
 async def test_a_cancel_follows_its_record(clock):
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 4)
@@ -139,10 +168,11 @@ async def test_a_transaction_is_placed_in_the_same_way(clock):
         await raw.produce(timer())
         await db.split_topic("t", 4)
         producer = await Producer.start(node)
-        await producer.write(timer(), partition=1)
         await producer.write(record(b"new", key=KEY))
+        await producer.write(timer(), partition=1)
+        await producer.write(record(b"informed", key=KEY))
         assert not await producer.end()
-        assert await stored(db) == [(3, KEY, b"v"), (3, KEY, b"new")]
+        assert sorted(await stored(db)) == [(0, KEY, b"informed"), (3, KEY, b"new"), (3, KEY, b"v")]
 
 
 async def test_another_node_is_searched_and_sent_the_records(clock):

@@ -9,6 +9,7 @@ from typing import TypeAlias, TypeVar
 
 from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.kafka.placing import KnownCounts
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.feature_gate import require_level
@@ -66,6 +67,7 @@ class BaseSession:
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
+        self._known_counts: KnownCounts = {}
         self._tally = Tally(backend.consumers.tally)
         self._replays = (
             None

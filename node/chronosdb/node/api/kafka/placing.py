@@ -4,7 +4,8 @@ A producer chooses partitions itself, and goes on with the former count for minu
 So two kinds of record are stored elsewhere than it has asked:
 
 - One that repeats an event of another partition goes there, and is then a duplicate.
-- Soon after a split, one that was sent to its key's former partition follows that key's events.
+- Soon after a split, one that was sent to its key's former partition follows that key's events,
+  unless its producer has shown that it knew the new count.
 
 A topic that was never split stores every record where it was sent.
 """
@@ -14,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, final
+from typing import Final, NamedTuple, TypeAlias, final
 
 import trio
 
@@ -39,6 +40,31 @@ _CONCURRENT_SEARCHES: Final = 16
 
 #: The row of a batch, and a partition.
 _Places = set[tuple[int, int]]
+#: The timestamp of the first record that one connection has sent to a new partition, by the topic's
+#: id and partition count.
+KnownCounts: TypeAlias = dict[tuple[int, int], int]
+
+
+class Origin(NamedTuple):
+    """What the node knows about the producer of a batch."""
+
+    #: False if all ids were generated, so that no record can be a repeat.
+    has_ids: bool
+    #: The timestamp of the batch's first record, on the producer's clock.
+    created_ms: int
+    known_counts: KnownCounts
+
+    def knew_count(self, topic: TopicInfo, index: int) -> bool:
+        """Tell whether the producer knew of the last split when it chose partition `index`.
+
+        Only a record for a new partition proves that. A metadata response does not, because a
+        producer may still send the records that it had queued before it.
+        """
+        key = topic.id, topic.partitions
+        if index >= topic.past_splits[-1].partitions:
+            self.known_counts.setdefault(key, self.created_ms)
+            return True
+        return key in self.known_counts and self.known_counts[key] <= self.created_ms
 
 
 @final
@@ -52,11 +78,9 @@ class Placer:
         fanout.serve(FindRepeats, self._serve)
 
     async def place(
-        self, topic: TopicInfo, index: int, effects: Effects, *, has_ids: bool, checks: bool
+        self, topic: TopicInfo, index: int, effects: Effects, origin: Origin, *, checks: bool
     ) -> dict[int, list[int]]:
         """Return the rows for each partition, or nothing if all stay in partition `index`.
-
-        `has_ids` is false if all ids were generated, so that no record can be a repeat.
 
         Raises:
             Conflict: `checks` is set, and another partition would refuse a row.
@@ -66,11 +90,11 @@ class Placer:
             return {}
         batch = effects.batch
         places = [index] * batch.count
-        if topic.was_just_split(self._now_ms()):
+        if topic.was_just_split(self._now_ms()) and not origin.knew_count(topic, index):
             ancestry = Ancestry.of(topic)
             keys = batch.keys()
             places = [ancestry.now_in(index, key, offset=-1) if key else index for key in keys]
-        if has_ids:
+        if origin.has_ids:
             clashes = await self._follow_repeats(topic, index, effects, places)
             if checks and clashes:
                 raise ids_taken([batch.message_id(i).decode(errors="replace") for i in clashes])
@@ -80,7 +104,7 @@ class Placer:
         return {} if routed.keys() == {index} else routed
 
     async def forwarded(
-        self, leader: Partition, topic: TopicInfo, effects: Effects, *, has_ids: bool
+        self, leader: Partition, topic: TopicInfo, effects: Effects, origin: Origin
     ) -> Forwarded | None:
         """Divide a batch that was sent to `leader`, unless all of it stays there; see `place`.
 
@@ -88,7 +112,7 @@ class Placer:
             Overloaded: a target is out of reach, so each of the producer's retries would add a copy.
         """
         index = leader.id.partition
-        routed = await self.place(topic, index, effects, has_ids=has_ids, checks=True)
+        routed = await self.place(topic, index, effects, origin, checks=True)
         if not routed:
             return None
         limits = Limits(topic.name, self._broker.max_delay_ms(topic.name), 0)

@@ -17,7 +17,7 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from chronosdb.node.api.kafka.placing import Placer
+from chronosdb.node.api.kafka.placing import Origin, Placer
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.transactions import COPIES_MAX
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
@@ -154,7 +154,7 @@ class KafkaTransactions:
         effects: Effects,
         sequenced: Sequenced,
         *,
-        has_ids: bool,
+        origin: Origin,
     ) -> None:
         """Add a batch to a transaction. A cancellation goes to every partition that may need it."""
         info = await self._broker.lookup(partial(self._broker.topic, topic))
@@ -162,7 +162,7 @@ class KafkaTransactions:
             raise NotFound(f"topic {topic!r} has no partition {index}")
         limits = Limits(topic, self._broker.max_delay_ms(topic), 0)
         limits.check_due(max(effects.batch.due), self._env.clock.now_ms())
-        placed = await self._placer.place(info, index, effects, has_ids=has_ids, checks=False)
+        placed = await self._placer.place(info, index, effects, origin, checks=False)
         routed = {place: set(rows) for place, rows in placed.items()}
         routed = routed or {index: set(range(effects.batch.count))}
         if cancels := [i for i, verb in enumerate(effects.verbs) if verb]:

@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.kafka.placing import Origin
 from chronosdb.node.api.kafka.producing import Sequenced, change_to_cancel, produced_effects
 from chronosdb.node.api.kafka.transactions import key_of
 from chronosdb.node.api.operation import operation
@@ -31,6 +32,7 @@ class _Arguments(m.Message, frozen=True):
     verbs: bytes
     sequenced: Sequenced
     has_ids: bool
+    created_ms: int
     caller: Caller
     offsets: Offsets
     commit: bool
@@ -70,13 +72,15 @@ class KafkaTransactionOperations(BaseSession):
         *,
         transactional_id: str,
         has_ids: bool = True,
+        created_ms: int = 0,
     ) -> None:
         """Durably add publishes and cancellations to a transaction. Works on any node."""
         key = self._key(transactional_id)
         effects = produced_effects(batch, verbs)
         self.policy.charge(effects.batch.count)
         transactions = self._backend.kafka_transactions
-        await transactions.hold_records(key, topic, partition, effects, sequenced, has_ids=has_ids)
+        origin = Origin(has_ids, created_ms, self._known_counts)
+        await transactions.hold_records(key, topic, partition, effects, sequenced, origin=origin)
 
     @operation(Action.CONSUME, on_group, _Arguments)
     async def commit_offsets_in_transaction(

@@ -12,6 +12,7 @@ from functools import partial
 from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.kafka.fired_log import FiredLog, PositionRange
+from chronosdb.node.api.kafka.placing import Origin
 from chronosdb.node.api.kafka.producing import (
     Sequenced,
     cancel_elsewhere,
@@ -51,6 +52,7 @@ class _Produce(m.Message, frozen=True):
     verbs: bytes
     sequenced: Sequenced | None
     has_ids: bool
+    created_ms: int
 
 
 def _read_or_consume(session: BaseSession, topic: str, *_: object) -> tuple[Permission]:
@@ -121,12 +123,13 @@ class PositionOperations(BaseSession):
         /,
         *,
         has_ids: bool = True,
+        created_ms: int = 0,
     ) -> Callable[[], Awaitable[int | None]]:
         """Queue publishes and cancellations, with one `Verb` per event, on the partition's leader.
 
         The returned function waits for the commit. Its result is the first event's position, or
-        None unless all events fired immediately and in order. `has_ids` is false if the producer has
-        given no record an id.
+        None unless all events fired immediately and in order. See `Origin` for the last two
+        arguments.
         """
         self._require(m.Replace, "producing with a Kafka client")
         effects = produced_effects(batch, verbs)
@@ -135,7 +138,8 @@ class PositionOperations(BaseSession):
         leader = await self._numbered(topic, partition)
         info = self._broker.topic(topic)
         placer = self._backend.placer
-        forwarded = await placer.forwarded(leader, info, effects, has_ids=has_ids)
+        origin = Origin(has_ids, created_ms, self._known_counts)
+        forwarded = await placer.forwarded(leader, info, effects, origin)
         outcome = Future[Placement | ChronosError]()
         produce = partial(leader.produce, effects, sequenced, forwarded)
         if forwarded is None:

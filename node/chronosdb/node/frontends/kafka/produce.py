@@ -113,9 +113,10 @@ class _Production:
         verbs = bytes(decoder.verbs)
         sequenced = self._sequenced(topic, index, header)
         has_ids = decoder.has_ids
+        created_ms = header.base_timestamp
         if not header.is_transactional:
             stored = await session.submit_produce(
-                topic, index, events, verbs, sequenced, has_ids=has_ids
+                topic, index, events, verbs, sequenced, has_ids=has_ids, created_ms=created_ms
             )
             self._waits.append(partial(self._wait, topic, header, stored, result))
         elif self._transactional_id and sequenced is not None:
@@ -125,6 +126,7 @@ class _Production:
                 *arguments,
                 transactional_id=self._transactional_id,
                 has_ids=has_ids,
+                created_ms=created_ms,
             )
             self._holds.append(partial(self._wait, topic, header, held, result))
         else:
