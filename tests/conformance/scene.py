@@ -10,14 +10,10 @@ import trio
 
 from chronosdb.client import Event, NotFound
 from chronosdb.contrib.celery.envelope import Envelope
+from tests.support import waiting
 
 WORKER = {"concurrency": 1, "mode": "shared", "timeout": 600, "grace": 600}
-
-
-async def until(condition):
-    with trio.fail_after(90):
-        while not condition():  # noqa: ASYNC110 - other processes change it
-            await trio.sleep(0.02)
+until = partial(waiting.until, within_s=90, every_s=0.02)
 
 
 class Scene:

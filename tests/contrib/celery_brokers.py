@@ -15,9 +15,10 @@ from typing import Final, Protocol, TypeVar
 import trio
 
 from chronosdb.client.sync import connect
-from tests.contrib.celery_support import close_clients, until
+from tests.contrib.celery_support import close_clients
 from tests.process.cluster_nodes import FOUNDERS, Cluster
 from tests.process.harness import free_port
+from tests.support.waiting import blocking_until as until
 
 T = TypeVar("T")
 
@@ -155,7 +156,7 @@ class Rabbit:
                 stderr=log,
                 start_new_session=True,
             )
-        until(lambda: _listens(self._ports[number]), timeout_s=180)
+        until(lambda: _listens(self._ports[number]), within_s=180)
 
 
 class Redis:

@@ -21,7 +21,8 @@ from celery import chain, chord
 from kombu.exceptions import OperationalError
 
 from tests.contrib.celery_brokers import Broker
-from tests.contrib.celery_support import Site, until
+from tests.contrib.celery_support import Site
+from tests.support.waiting import blocking_until as until
 
 ACKS: Final = ("early", "late")
 #: The tasks that must run, with either kind of ack.
@@ -72,7 +73,7 @@ class Run:
     def go_on(self) -> None:
         """Continue once "old" is connected again."""
         self.send_after()
-        until(lambda: self.site.app.control.ping(timeout=1, limit=1), timeout_s=90)
+        until(lambda: self.site.app.control.ping(timeout=1, limit=1), within_s=90)
         self.start_new()
 
 
@@ -153,10 +154,10 @@ def play(broker: Broker, fault: str, directory: Path) -> Counter[str]:
             workers.enter_context(site.worker("prefork", *options, name="new"))
 
         FAULTS[fault](Run(broker, site, old, start_new))
-        until(lambda: {f"{ack} after" for ack in ACKS} <= set(site.labels()), timeout_s=90)
+        until(lambda: {f"{ack} after" for ack in ACKS} <= set(site.labels()), within_s=90)
         (directory / "go").touch()
         wanted = {name: min(counts) for name, counts in agreed(fault).items()}
-        until(lambda: site.counts() >= +Counter(wanted), timeout_s=90)
+        until(lambda: site.counts() >= +Counter(wanted), within_s=90)
         _settle(site)
     return site.counts()
 

@@ -7,25 +7,14 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from chronosdb.contrib.celery import broker
 from tests.contrib.celery_app import make_app
-
-T = TypeVar("T")
-
-
-def until(condition: Callable[[], T], timeout_s: float = 40) -> T:
-    deadline_s = time.monotonic() + timeout_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline_s, "timed out"
-        time.sleep(0.02)
-    return result
+from tests.support.waiting import blocking_until as until
 
 
 def close_clients(addresses: str | None = None) -> None:

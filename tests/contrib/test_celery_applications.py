@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.process.harness import free_port
+from tests.support.waiting import blocking_until as until
 
 NEIGHBOURS = Path(sys.prefix, "celery-neighbours")
 needs_neighbours = pytest.mark.skipif(not NEIGHBOURS.exists(), reason="`make soak` installs them")

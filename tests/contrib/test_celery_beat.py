@@ -22,7 +22,8 @@ from chronosdb.contrib.celery import Scheduler
 from chronosdb.contrib.celery.beat_store import CLAIM_MS
 from chronosdb.contrib.celery.names import uuid_of
 from chronosdb.contrib.celery.occurrences import ask, following, upcoming
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 
@@ -287,7 +288,7 @@ def test_three_processes_that_are_killed_in_turn_send_100_occurrences_once(
     with ExitStack() as stack:
         processes = [stack.enter_context(site.command("beat")) for _ in range(3)]
         for turn in range(4):
-            until(lambda turn=turn: len(list(db.replay(topic))) >= 25 * (turn + 1), timeout_s=90)
+            until(lambda turn=turn: len(list(db.replay(topic))) >= 25 * (turn + 1), within_s=90)
             processes[turn].kill()
             if turn < 3:
                 processes.append(stack.enter_context(site.command("beat")))

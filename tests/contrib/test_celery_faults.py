@@ -20,7 +20,8 @@ import trio
 from chronosdb.client.sync import connect
 from tests.contrib.celery_brokers import Chronos, Rabbit, on_chronos
 from tests.contrib.celery_scenarios import ACKS, FAULTS, agreed, nodes_for, play
-from tests.contrib.celery_support import Site, until
+from tests.contrib.celery_support import Site
+from tests.support.waiting import blocking_until as until
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 
@@ -94,12 +95,12 @@ async def test_under_load_no_early_ack_task_runs_twice_and_no_task_is_lost(tmp_p
                     until(lambda before=len(site.labels()): len(site.labels()) > before + 50)  # noqa: B008
                     broker.stop(kill=number % 2 == 0)
                     broker.start()
-                    until(broker.is_level, timeout_s=90)
+                    until(broker.is_level, within_s=90)
             finally:
                 stopping.set()
             sender.result()
             with connect(broker.nodes.servers) as db:
-                until(lambda: db.group("celery", "celery").lag == 0, timeout_s=180)
+                until(lambda: db.group("celery", "celery").lag == 0, within_s=180)
             until(lambda: set(sent) <= set(site.labels()))
             time.sleep(0.5)
         return site.counts()

@@ -17,10 +17,11 @@ from chronosdb.contrib.celery import through_outbox
 from chronosdb.contrib.celery.continuation import may_be_continuation
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.contrib.conftest import running_node
 from tests.process.harness import free_port
 from tests.support.soak import soak_after
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +72,7 @@ def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
                     send(10 * turn + place)
             while relay.step(table):
                 pass
-            until(lambda: waiting() == sorted(expected.values()), timeout_s=10)
+            until(lambda: waiting() == sorted(expected.values()), within_s=10)
 
 
 @pytest.fixture

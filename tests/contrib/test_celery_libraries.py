@@ -19,7 +19,8 @@ import pytest
 import trio
 
 from tests.contrib.celery_brokers import Redis, on_chronos, redis_server
-from tests.contrib.celery_support import Site, until
+from tests.contrib.celery_support import Site
+from tests.support.waiting import blocking_until as until
 
 pytestmark = [
     pytest.mark.slow,

@@ -18,9 +18,10 @@ from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
-from tests.contrib.celery_support import Site, close_clients, result_of, until
+from tests.contrib.celery_support import Site, close_clients, result_of
 from tests.contrib.conftest import running_node
 from tests.process.harness import free_port, now_ms
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 

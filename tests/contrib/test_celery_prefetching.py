@@ -7,8 +7,9 @@ from contextlib import contextmanager
 import pytest
 
 from chronosdb.client.sync import connect
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import read
 
@@ -125,7 +126,7 @@ def test_an_idle_worker_gets_the_tasks_behind_a_long_one(make_site, pool, task):
     with site.worker(pool, "-c", "1"):
         until(lambda: site.times("long"))
         with site.worker(pool, "-c", "1", name="two"):
-            until(lambda: len(site.labels()) > len(labels), timeout_s=20)
+            until(lambda: len(site.labels()) > len(labels), within_s=20)
     assert sorted(site.labels()) == [*labels, "long"]
 
 
@@ -141,7 +142,7 @@ def test_a_task_that_a_pause_has_taken_back_costs_no_token(make_site, db, name):
         db.reset_group(*place, to="latest", force=True)
         site.send("scarce", "next")
         db.resume_group(*place)
-        until(lambda: site.times("next"), timeout_s=20)  # Their tokens would take 48 s.
+        until(lambda: site.times("next"), within_s=20)  # Their tokens would take 48 s.
 
 
 def test_a_countdown_passes_a_backlog_only_in_a_queue_of_its_own(make_site, db, server, name):

@@ -4,8 +4,9 @@ import celery
 import pytest
 
 from chronosdb.client.sync import connect
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 

@@ -16,10 +16,11 @@ from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import broker, mailboxes, queues
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.storing import store
-from tests.contrib.celery_support import close_clients, until
+from tests.contrib.celery_support import close_clients
 from tests.contrib.conftest import running_node
 from tests.process.harness import free_port
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,9 @@ from contextlib import ExitStack
 import pytest
 
 from chronosdb.client.sync import connect
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.handlers.stages.children import RELEASES, sources_of
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.soak
 

@@ -23,13 +23,14 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.revocation import Revocations
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
-from tests.contrib.celery_support import Site, close_clients, result_of, until
+from tests.contrib.celery_support import Site, close_clients, result_of
 from tests.contrib.conftest import running_node
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import free_port
 from tests.process.programs import Program
 from tests.support.pki import Pki
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import read
 
@@ -277,7 +278,7 @@ def test_a_worker_that_has_just_missed_a_batch_of_revocations_reads_its_notes(si
         monkeypatch.setattr(Revocations, "note", start_and_note)
         site.app.control.revoke([f"task-{number}" for number in range(10)])
         task = Envelope(b"", None, None, {"task": "record", "id": "task-0"}, {})
-        until(lambda: channel.broker.revocations.is_noted(task, 1, 1), timeout_s=10)
+        until(lambda: channel.broker.revocations.is_noted(task, 1, 1), within_s=10)
         channel.broker.watch.remove(refreshed.set)
 
 
@@ -373,7 +374,7 @@ def test_the_task_of_a_killed_worker_moves_to_another(site):
         until(lambda: site.times("long"))
         with site.worker("threads", name="two"):
             worker.kill()
-            until(lambda: len(site.times("long")) == 2, timeout_s=10)
+            until(lambda: len(site.times("long")) == 2, within_s=10)
 
 
 @pytest.mark.soak

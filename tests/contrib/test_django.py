@@ -24,6 +24,7 @@ from tests.contrib.django_site import FRAMEWORK, backend, set_up_django, setting
 from tests.process.harness import NodeProcess, free_port
 from tests.process.programs import Program
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 
@@ -86,15 +87,8 @@ def db(server):
         yield client
 
 
-def until(condition, what="the condition"):
-    deadline = time.monotonic() + 20
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.01)
-
-
 def reaches(result, *statuses):
-    until(lambda: result.refresh() or result.status in statuses, f"{statuses} of {result}")
+    until(lambda: result.refresh() or result.status in statuses, what=f"{statuses} of {result}")
     return result
 
 

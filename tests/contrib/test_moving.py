@@ -20,9 +20,10 @@ from kombu import Connection
 
 from chronosdb.client.sync import connect
 from tests.contrib.celery_brokers import RABBITMQ, Rabbit, redis_server
-from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.celery_support import Site, close_clients
 from tests.support.http_api import Api
 from tests.support.in_process import broker
+from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
 
@@ -198,7 +199,7 @@ def test_the_tasks_of_a_killed_worker_move_in(arriving, kind, name, tmp_path):
             assert not is_empty(environment)
             before = received(old)
             with old.worker(*OLD_WORKER) as worker:
-                until(lambda: received(old) > before, timeout_s=120)
+                until(lambda: received(old) > before, within_s=120)
                 worker.terminate()
                 assert worker.wait(40) == 0
         run(MOVE_IN, environment, tmp_path)
@@ -287,7 +288,7 @@ def test_redis_repeats_a_task_that_waits_for_longer_than_the_visibility_timeout(
         old.send("record", "held", eta=NEXT_YEAR)
         until(lambda: received(old))
         with old.worker(*OLD_WORKER, name="two"):
-            until(lambda: received(old) > 1, timeout_s=120)
+            until(lambda: received(old) > 1, within_s=120)
 
 
 @pytest.fixture
@@ -457,7 +458,7 @@ def test_an_import_repeats_a_finished_job_after_a_mistake(server, postgresql, na
         run(command, environment)
         until(lambda: db.get(name, "1") is None or db.get(name, "1").state == "fired")
         run(f"{command} --replace" if mistake == "replace" else command, environment)
-        until(lambda: [one.message_id for one in db.replay(name)] == ["1", "1"], timeout_s=10)
+        until(lambda: [one.message_id for one in db.replay(name)] == ["1", "1"], within_s=10)
 
 
 async def test_the_default_dedup_window_is_as_long_as_the_guide_says(autojump_clock):

@@ -22,11 +22,11 @@ from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay, _is_refusal
 from chronosdb.contrib.outbox.table import Table
-from tests.contrib.celery_support import until
 from tests.contrib.conftest import running_node
 from tests.process.harness import NodeProcess, free_port, http_get, now_ms
 from tests.process.programs import Program
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.slow
 

@@ -12,6 +12,7 @@ from bench.host import free_ports
 from chronosdb.client import Event, connect
 from tests.process.harness import NodeProcess, chronos, now_ms
 from tests.support.pki import Pki
+from tests.support.waiting import until
 
 #: The most workers that a machine of the tests can have.
 _SLOTS = 4
@@ -63,9 +64,7 @@ class Machine(NodeProcess):
 
     async def gone(self) -> None:
         """Wait until the workers of a killed supervisor have ended."""
-        with trio.fail_after(10):
-            while self.pids():  # noqa: ASYNC110 - grandchildren cannot be awaited
-                await trio.sleep(0.01)
+        await until(lambda: not self.pids(), 10, every_s=0.01)
 
 
 class MachineCluster:

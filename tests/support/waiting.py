@@ -1,5 +1,6 @@
 """Polling for conditions that no event reports."""
 
+import time
 from inspect import isawaitable
 
 import trio
@@ -15,3 +16,12 @@ async def until(condition, within_s=30, every_s=0.1):
             if result:
                 return result
             await trio.sleep(every_s)
+
+
+def blocking_until(condition, within_s=40, what="the condition"):
+    """Block until a function returns a true result and return that, or fail the test."""
+    deadline_s = time.monotonic() + within_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline_s, f"waited {within_s} s in vain for {what}"
+        time.sleep(0.02)
+    return result

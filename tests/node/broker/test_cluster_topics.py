@@ -15,6 +15,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound, NotLeader
 from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import RawClient, event
+from tests.support.waiting import until
 
 NAMES = ["n1", "n2", "n3"]
 
@@ -35,9 +36,7 @@ def folders(node: Node) -> list[str]:
 
 
 async def until_folders(node: Node, expected: list[str]) -> None:
-    with trio.fail_after(30):
-        while folders(node) != expected:  # noqa: ASYNC110 - no event to wait for
-            await trio.sleep(0.05)
+    await until(lambda: folders(node) == expected, 30, every_s=0.05)
 
 
 async def publish(client: RawClient, info: TopicInfo, *ids: str) -> None:

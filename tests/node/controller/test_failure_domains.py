@@ -13,6 +13,7 @@ from chronosdb.raft import NodeInfo
 from tests.node.controller.test_operations import latecomer, until_healthy
 from tests.raft.sites import named
 from tests.support.in_cluster import cluster, unstarted_cluster
+from tests.support.waiting import until
 
 KIND = "single_point_of_failure"
 
@@ -94,12 +95,6 @@ async def findings(db):
     return [one for one in (*status.problems, *status.notices) if one.kind == KIND]
 
 
-async def until(condition):
-    with trio.fail_after(60):
-        while not await condition():  # noqa: ASYNC110 - as an operator does
-            await trio.sleep(0.5)
-
-
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("is_required", [False, True])
 async def test_a_crowded_rack_is_a_notice_unless_redundancy_is_required(is_required):
@@ -128,7 +123,7 @@ async def test_votes_and_replicas_spread_to_a_new_rack():
             async def is_redundant():
                 return not await findings(db) and not (await db.cluster.status()).moving
 
-            await until(is_redundant)
+            await until(is_redundant, 60, every_s=0.5)
             await nodes["n1"].kill()
             await nodes["n2"].kill()
             await db.publish("t", b"")

@@ -21,6 +21,7 @@ from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 from tests.support.kafka import kafka_broker, record, records_in
+from tests.support.waiting import until
 
 COMPACT = {"cleanup": "compact", "dedup_window_ms": 1000}
 #: Long enough for the dedup window and two checks.
@@ -276,9 +277,7 @@ async def until_all_are_witnesses(nodes):
             for one in replicas
         )
 
-    with trio.fail_after(60):
-        while not is_level():  # noqa: ASYNC110 - polls
-            await trio.sleep(0.05)
+    await until(is_level, 60, every_s=0.05)
 
 
 async def compact_among_crashes(clock, seed):

@@ -16,6 +16,7 @@ from tests.process.harness import chronos, http_get
 from tests.process.machine_cluster import EVENTS, assert_whole, fill, machine_cluster
 from tests.process.rolling_upgrade import BEFORE_MACHINES, extract
 from tests.support.pki import Pki
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -46,9 +47,7 @@ async def test_a_standalone_node_gains_workers_and_loses_them_again(cluster):
         assert len([event async for event in db.pending("t")]) == EVENTS
     await node.restart(workers=1)
     await until_all_hold_replicas(cluster, 1)
-    with trio.fail_after(30):
-        while len(node.pids()) > 1:  # noqa: ASYNC110
-            await trio.sleep(0.1)
+    await until(lambda: len(node.pids()) <= 1, 30)
     await assert_whole(cluster)
     assert await http_get(node.http, "/ready") == (200, "READY")
 

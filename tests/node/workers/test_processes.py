@@ -18,6 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from bench.host import free_ports
 from chronosdb.client import Client, Conflict, Event, connect
 from tests.process.harness import NodeProcess, free_port, http_get, now_ms
+from tests.support.waiting import until
 
 TOPIC = "orders"
 PARTITIONS = 8
@@ -50,9 +51,7 @@ class Workers(NodeProcess):
 
     async def gone(self) -> None:
         """Wait until no worker is left."""
-        with trio.fail_after(5):
-            while self.pids():  # noqa: ASYNC110 - grandchildren cannot be awaited
-                await trio.sleep(0.01)
+        await until(lambda: not self.pids(), 5, every_s=0.01)
 
     async def until_ready(self, *, no: bool = False) -> None:
         """Wait until all workers serve, or until one of them does not."""

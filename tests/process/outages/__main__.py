@@ -17,6 +17,7 @@ from chronosdb.client import ChronosError
 from tests.process.harness import now_ms
 from tests.process.outages.faults import AFTER_LOST_LEASE, FAULTS, Fault
 from tests.process.outages.stage import CONSUMERS, Job, Site, running_site
+from tests.support.waiting import until
 
 _SETTINGS: Final = ("defaults", "recommended")
 #: Enough jobs of each sort to reach all three partitions, as a rule.
@@ -90,9 +91,7 @@ class _Round:
             self.problems.append(f"not started {when}: {sorted(missing)}")
 
     async def _wait_until_well(self) -> None:
-        with trio.fail_after(_PATIENCE_S):
-            while not await self._is_well():  # noqa: ASYNC110
-                await trio.sleep(0.5)
+        await until(self._is_well, _PATIENCE_S, every_s=0.5)
 
     async def _is_well(self) -> bool:
         try:

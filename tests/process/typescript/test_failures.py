@@ -10,6 +10,7 @@ from chronosdb.client import ChronosError, connect
 from tests.process.cluster_nodes import FOUNDERS, Cluster
 from tests.process.harness import free_port
 from tests.process.typescript.toolchain import build, needs_node, tool
+from tests.support.waiting import until
 
 JOBS = 10_000
 LONG_LEASE_MS = 8000
@@ -44,7 +45,7 @@ class Fleet:
         command = ["node", self._program, urls, self._topic, self._log]
         process = await self._nursery.start(partial(trio.run_process, command, check=False))
         self.processes.append(process)
-        await eventually(lambda: process.pid in self.logged("ready"))
+        await until(lambda: process.pid in self.logged("ready"), 400)
 
     def lines(self, kind):
         """Return the job and the lateness in ms of each line of a kind."""
@@ -58,11 +59,6 @@ class Fleet:
         for process in self.processes:
             process.terminate()
         assert {await process.wait() for process in self.processes} == {0}
-
-
-async def eventually(condition):
-    while not condition():  # noqa: ASYNC110 - other processes write the logs
-        await trio.sleep(0.1)
 
 
 async def settled(condition):
@@ -86,7 +82,7 @@ async def kill_during_jobs(cluster, victim, fleet, built, jobs):
         nursery.start_soon(
             tool, "node", producer, cluster.urls(victim), str(jobs[0]), str(jobs.stop)
         )
-        await eventually(lambda: sum(job in jobs for job in fleet.logged("end")) >= 100)
+        await until(lambda: sum(job in jobs for job in fleet.logged("end")) >= 100, 400)
         fleet.processes.pop(0).kill()
         await cluster.kill(victim)
 
@@ -117,7 +113,7 @@ async def test_all_jobs_finish_and_none_early_while_leaders_and_workers_are_kill
                 await db.publish(
                     "long", json={"n": 0, "at": 0, "ms": LONG_LEASE_MS + 2000}, message_id="a"
                 )
-                await eventually(lambda: patient.logged("start"))
+                await until(lambda: patient.logged("start"), 400)
 
             for n, victim in enumerate(victims):
                 jobs = range(n * JOBS // 3, (n + 1) * JOBS // 3)
