@@ -45,7 +45,7 @@ async def serving(directory, workers, *options):
         assert not re.search("unexpected error|Traceback", node.log_text())
 
 
-async def until(http, path, condition):
+async def get_until(http, path, condition):
     with trio.fail_after(30):
         while not ((reply := await http.get(path)).is_success and condition(reply.json())):  # noqa: ASYNC110
             await trio.sleep(0.1)
@@ -80,7 +80,7 @@ async def test_the_readme_line_and_a_worker_need_only_curl(tmp_path, workers):
             nursery.start_soon(
                 partial(trio.run_process, command, deliver_cancel=kill_group, **options)
             )
-            await until(http, GROUP, lambda g: sum(p["position"] for p in g["partitions"]) == 5)
+            await get_until(http, GROUP, lambda g: sum(p["position"] for p in g["partitions"]) == 5)
             nursery.cancel_scope.cancel()
         done = [
             json.loads(line)["events"][0] for line in (tmp_path / "done").read_text().splitlines()
@@ -89,7 +89,7 @@ async def test_the_readme_line_and_a_worker_need_only_curl(tmp_path, workers):
         [letter] = (await http.get("/topics/orders/dead-letters")).json()["dead_letters"]
         assert letter["failure"]["reason"] == "exit status 1"
         with trio.fail_after(15):  # The killed worker's long poll ends with its connection.
-            await until(http, GROUP, lambda group: not group["members"])
+            await get_until(http, GROUP, lambda group: not group["members"])
 
 
 @with_workers
@@ -103,7 +103,7 @@ async def test_tokens_certificates_hosts_and_limits_apply_over_tls(tmp_path, wor
         client(node.http, "https", verify=pki.client("app.example")) as certified,
     ):
         await db.auth.create_user("app", certificate="app.example")
-        await until(certified, "/whoami", lambda identity: identity["user"] == "app")
+        await get_until(certified, "/whoami", lambda identity: identity["user"] == "app")
         assert (await http.put("/topics/t", headers=admin)).status_code == 200
         assert (await certified.head("/topics/t")).status_code == 403
         for host, status in (("db.example", 200), ("n1.nodes.example", 200), ("example", 421)):
@@ -123,10 +123,10 @@ async def test_one_worker_serves_the_timeline_while_connections_rotate(tmp_path)
         http.headers["connection"] = "close"
         servers = {(await http.get("/cluster")).json()["answered_by"] for _ in range(2)}
         assert len(servers) == 2
-        await until(
+        await get_until(
             http, "/timeline", lambda _: True
         )  # The workers agree on a feature level first.
-        history = (await until(http, "/timeline", lambda timeline: timeline["activity"]))[
+        history = (await get_until(http, "/timeline", lambda timeline: timeline["activity"]))[
             "activity"
         ]
         for _ in range(2):
@@ -166,7 +166,9 @@ async def test_events_pulled_from_a_killed_node_are_acked_on_another(tmp_path):
             assert (
                 await third.post(GROUP + "/ack", json={"receipts": receipts})
             ).status_code == 204
-            await until(second, GROUP, lambda g: sum(p["position"] for p in g["partitions"]) == 30)
+            await get_until(
+                second, GROUP, lambda g: sum(p["position"] for p in g["partitions"]) == 30
+            )
 
 
 #: Fixed names lead the generated requests to objects that exist.

@@ -8,7 +8,7 @@ from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from tests.node.replication.cluster import FIRST, START_MS, publish, world
 from tests.node.replication.test_follower import SMALL
-from tests.node.replication.test_full_disk import _fill
+from tests.node.replication.test_full_disk import fill
 
 
 @pytest.mark.parametrize("interval_ms", [500, 3_600_000])
@@ -17,7 +17,7 @@ async def test_an_idle_follower_deletes_what_its_leader_deleted(autojump_clock, 
         dedup_window_ms=1000, checkpoint_interval_ms=interval_ms, group_bytes=1024
     )
     async with world(autojump_clock, "a", "b", **SMALL | {"commit": commit}) as w:
-        await _fill(w, "x", 40)
+        await fill(w, "x", 40)
         await trio.sleep(4)
         # The deletion ends after the follower has heard of the last commit.
         w["a"].life.env.threads.delay_s = lambda: 0.05
@@ -34,7 +34,7 @@ async def test_a_follower_with_lagging_checkpoints_commits_and_can_take_over(
     async with world(autojump_clock, "a", "b", commit=CommitOptions(checkpoint_bytes=100)) as w:
         await w.settled()
         with w["b"].life.env.threads.held("write"):
-            await _fill(w, "x", 30)
+            await fill(w, "x", 30)
             # The limit is 7 ids, and the follower applies up to 6 events in one step.
             assert w["b"].replica_manager._replicas[1, 0].opened.state.dedup.unsaved <= 12
             w.change(FIRST, leader="b", epoch=2)

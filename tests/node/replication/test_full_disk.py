@@ -17,7 +17,7 @@ from tests.node.replication.test_follower import SMALL
 from tests.support.waiting import until
 
 
-async def _fill(w: ReplicaCluster, prefix: str, count: int) -> None:
+async def fill(w: ReplicaCluster, prefix: str, count: int) -> None:
     leader = await w.leader()
     for n in range(count):
         placed = await publish(leader, f"{prefix}{n}", payload=bytes(200))
@@ -34,7 +34,7 @@ def _exhaust(disk):
 @pytest.mark.parametrize("elected", [False, True])
 async def test_a_follower_frees_space_by_itself(elected: bool, autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", **SMALL) as w:
-        await _fill(w, "x", 100)
+        await fill(w, "x", 100)
         await w.settled()
         await trio.sleep(2)
         if elected:
@@ -47,7 +47,7 @@ async def test_a_follower_frees_space_by_itself(elected: bool, autojump_clock: M
             w.change(FIRST, leader="a", epoch=3)
         else:
             _exhaust(w["b"].disk)
-        await _fill(w, "y", 20)
+        await fill(w, "y", 20)
         leader = await w.leader()
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         assert 0 < w["a"].log().start_lsn < w["b"].log().end_lsn < w["a"].log().end_lsn
@@ -62,12 +62,12 @@ async def test_a_request_for_an_event_deleted_to_free_space_fails_cleanly(
     async with world(autojump_clock, "a", "b", **SMALL, options=options) as w:
         leader = await w.leader()
         await publish(leader, "far", due_ms=START_MS + 1_000_000)
-        await _fill(w, "x", 100)
+        await fill(w, "x", 100)
         await w.settled()
         await trio.sleep(2)
         _exhaust(w["b"].disk)
         w.change(FIRST, isr=("a",))
-        await _fill(w, "y", 20)
+        await fill(w, "y", 20)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await until(lambda: w["b"].log().start_lsn != 0, 10, every_s=0.05)
         await w["a"].crash()

@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from chronosdb.client import connect
-from tests.process.test_http_api import client, serving, until
+from tests.process.test_http_api import client, get_until, serving
 from tests.process.test_http_clients import block
 from tests.process.typescript.api_types import PACKAGE, TYPES, generate
 from tests.process.typescript.toolchain import MODULES, TSC, build, needs_node, tool
@@ -111,7 +111,7 @@ async def test_the_packed_package_runs_the_manuals_program_from_esm_and_commonjs
             assert json.loads(await tool("node", name, cwd=project)) == [[7], name, 1]
         await http.post("/topics/reminders/events", json={"id": "bundled", "json": [7]})
         assert "bundled" in await tool("node", "--conditions=module", "main.mjs", cwd=project)
-        await until(http, "/topics/reminders/events/cart-7", lambda e: e["state"] == "pending")
+        await get_until(http, "/topics/reminders/events/cart-7", lambda e: e["state"] == "pending")
     options = ("--strict", "--noEmit", "--module", "node16", "--target", "es2022")
     types = ("--typeRoots", MODULES / "@types", "--types", "node")
     await tool("node", TSC, *options, *types, "typed.mts", "typed.cts", cwd=project)
