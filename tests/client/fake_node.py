@@ -20,9 +20,9 @@ from anyio.streams.buffered import BufferedByteStream
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 from anyio.streams.stapled import StapledObjectStream
 
-from chronosdb.client import Client, Seams, connect
+from chronosdb.client import Client, Event, Seams, Subscription, connect
 from chronosdb.client.runtime.background import background_tasks
-from chronosdb.wire import BatchBuilder, EventBatch, Role, Session
+from chronosdb.wire import BatchBuilder, EventBatch, Role, Row, Session, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotFound
@@ -35,6 +35,7 @@ M = TypeVar("M", bound=m.Message)
 Script: TypeAlias = Callable[["Peer", m.Message], None]
 
 WALL_MS = 1_700_000_000_000
+CUT = 100
 
 
 @dataclass
@@ -451,3 +452,42 @@ async def node_and_client(
 
 
 on_fake_node = both_backends_with(node_and_client, "node", "db")
+
+
+def opens(*messages: Callable[[int], m.Message], until: int = CUT) -> Script:
+    """Return a script that opens the stream and sends `messages`, built with its stream id."""
+
+    def answer(peer: Peer, message: m.Message) -> None:
+        assert isinstance(message, m.Replay)
+        at = message.place.at if message.place else 0
+        peer.send(m.ReplayOpened(message.request, m.ReplayPlace(until, at, 0)))
+        peer.send(*(make(message.stream) for make in messages))
+
+    return answer
+
+
+def frame(offsets: Sequence[int], /, **columns: bytes) -> Callable[[int], m.Replayed]:
+    """Build a frame of events "e<offset>" whose publish times equal their offsets."""
+    batch = encode_batch([Row(b"e%d" % n, 7, b"", b"", b"") for n in offsets])
+    numbers = array("q", offsets).tobytes()
+    usual = {"offsets": numbers, "published": numbers, "positions": b"", "fired": b""}
+    whole = {name: memoryview(raw) for name, raw in {**usual, **columns}.items()}
+    return lambda stream: m.Replayed(stream, **whole, batch=memoryview(batch))
+
+
+def ends(error: ChronosError | None = None) -> Callable[[int], m.ReplayEnd]:
+    if error is None:
+        return m.ReplayEnd
+    return lambda stream: m.ReplayEnd(stream, error.code, error.message, error.retryable)
+
+
+@asynccontextmanager
+async def consuming(
+    count: int, *, credits_: int = 256, partitions: int = 1
+) -> AsyncIterator[tuple[FakeNode, Client, Subscription]]:
+    """Yield a subscription to a topic with `count` due events."""
+    async with node_and_client(partitions=partitions) as (node, db):
+        await db.publish_many("orders", [Event(payload=b"%d" % i) for i in range(count)])
+        async with db.consume("orders", group="g", credits=credits_) as events:
+            await anyio.wait_all_tasks_blocked()
+            yield node, db, events

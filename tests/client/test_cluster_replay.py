@@ -8,8 +8,7 @@ import pytest
 from chronosdb.client import NotFound, NotLeader
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import FakeCluster, cluster_and_client, on_fake_cluster
-from tests.client.fake_node import cuts, fails_with
-from tests.client.test_replay import CUT, ends, frame, opens
+from tests.client.fake_node import CUT, cuts, ends, fails_with, frame, opens
 from tests.client.virtual_time import both_backends
 
 

@@ -7,8 +7,7 @@ import anyio
 from chronosdb.client import Event, LeaseLost
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import cluster_and_client
-from tests.client.fake_node import FakeNode, fails_with, node_and_client, pairs
-from tests.client.test_settle import consuming
+from tests.client.fake_node import FakeNode, consuming, fails_with, node_and_client, pairs
 from tests.client.virtual_time import block, both_backends
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 import trio
@@ -14,30 +13,12 @@ from chronosdb.client.publishing import columns
 from chronosdb.client.publishing import publisher as publishing
 from chronosdb.raft import DeleteTopic
 from chronosdb.wire.errors import ChronosError, NotFound
+from tests.client.real_cluster import PARTITIONS, lose_a_leader, nodes_and_client
 from tests.support.in_cluster import Cluster, cluster
-
-PARTITIONS = 4
 
 
 def events(count: int) -> list[Event]:
     return [Event(payload=b"x" * 100, message_id=f"e{i}") for i in range(count)]
-
-
-@asynccontextmanager
-async def nodes_and_client(clock: MockClock) -> AsyncIterator[tuple[Cluster, Client]]:
-    """Yield three nodes with the fully replicated topic "t", and a client."""
-    async with cluster(clock) as nodes, nodes.library() as db:
-        await db.create_topic("t", PARTITIONS, replication=3, min_insync=2, acks="quorum")
-        await nodes.wait_for_leaders("t")
-        yield nodes, db
-
-
-async def lose_a_leader(nodes: Cluster) -> str:
-    """Kill the leader of partition 0 after a short delay."""
-    await trio.sleep(0.05)
-    info = await nodes.wait_for_leaders("t")
-    await nodes[info.leaders[0]].kill()
-    return info.leaders[0]
 
 
 @pytest.mark.slow

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import gc
-from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import aclosing
 
 import anyio
@@ -13,49 +12,21 @@ import anyio.to_thread
 import pytest
 
 from chronosdb.client.replay import source
-from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, NotFound, Overloaded, ProtocolError
+from chronosdb.wire.errors import NotFound, Overloaded, ProtocolError
 from chronosdb.wire.messages.replay import NO_CUT
 from tests.client.fake_node import (
+    CUT,
     FakeNode,
-    Peer,
-    Script,
     cuts,
+    ends,
     fails_with,
+    frame,
     node_and_client,
     on_fake_node,
+    opens,
 )
 from tests.client.virtual_time import both_backends
-
-CUT = 100
-
-
-def opens(*messages: Callable[[int], m.Message], until: int = CUT) -> Script:
-    """Return a script that opens the stream and sends `messages`, built with its stream id."""
-
-    def answer(peer: Peer, message: m.Message) -> None:
-        assert isinstance(message, m.Replay)
-        at = message.place.at if message.place else 0
-        peer.send(m.ReplayOpened(message.request, m.ReplayPlace(until, at, 0)))
-        peer.send(*(make(message.stream) for make in messages))
-
-    return answer
-
-
-def frame(offsets: Sequence[int], /, **columns: bytes) -> Callable[[int], m.Replayed]:
-    """Build a frame of events "e<offset>" whose publish times equal their offsets."""
-    batch = encode_batch([Row(b"e%d" % n, 7, b"", b"", b"") for n in offsets])
-    numbers = array("q", offsets).tobytes()
-    usual = {"offsets": numbers, "published": numbers, "positions": b"", "fired": b""}
-    whole = {name: memoryview(raw) for name, raw in {**usual, **columns}.items()}
-    return lambda stream: m.Replayed(stream, **whole, batch=memoryview(batch))
-
-
-def ends(error: ChronosError | None = None) -> Callable[[int], m.ReplayEnd]:
-    if error is None:
-        return m.ReplayEnd
-    return lambda stream: m.ReplayEnd(stream, error.code, error.message, error.retryable)
 
 
 async def asked(node: FakeNode, kind: type[m.Message], count: int) -> list[m.Message]:

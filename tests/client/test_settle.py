@@ -1,8 +1,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -10,41 +9,25 @@ import anyio
 import pytest
 
 from chronosdb.client import (
-    Client,
     Delivery,
-    Event,
     InvalidArgument,
     LeaseLost,
     Overloaded,
-    Subscription,
     Timeout,
 )
 from chronosdb.client.consuming import subscription
 from chronosdb.client.network import connection
 from chronosdb.wire import messages as m
 from tests.client.fake_node import (
-    FakeNode,
     Peer,
+    consuming,
     fails_with,
-    node_and_client,
     on_fake_node,
     pairs,
     settled,
     stays_silent,
 )
 from tests.client.virtual_time import both_backends
-
-
-@asynccontextmanager
-async def consuming(
-    count: int, *, credits_: int = 256, partitions: int = 1
-) -> AsyncIterator[tuple[FakeNode, Client, Subscription]]:
-    """Yield a subscription to a topic with `count` due events."""
-    async with node_and_client(partitions=partitions) as (node, db):
-        await db.publish_many("orders", [Event(payload=b"%d" % i) for i in range(count)])
-        async with db.consume("orders", group="g", credits=credits_) as events:
-            await anyio.wait_all_tasks_blocked()
-            yield node, db, events
 
 
 @both_backends

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, InvalidArgument, NotFound
-from tests.client.test_real_cluster import lose_a_leader, nodes_and_client
+from tests.client.real_cluster import lose_a_leader, nodes_and_client
 from tests.support.in_process import broker
 
 

@@ -11,7 +11,7 @@ from tests.handlers.known import known_as
 from tests.handlers.programs import Consumer, Group, Job, Program
 from tests.handlers.rules import TIMED
 from tests.handlers.running import shrink, trial
-from tests.process.test_http_clients import needs
+from tests.process.http_support import needs
 from tests.process.typescript.toolchain import needs_node
 from tests.support.soak import soak, soak_after
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import http.client
+import re
 import signal
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.node_process import NodeDied, NodeProcess, NodeStuck
 from chronosdb.wal import DataDir, OsDisk
 from tests.support import partition_log
+from tests.support.waiting import until
 
 __all__ = [
     "GROUP",
@@ -171,3 +173,38 @@ async def chronos(*words: str, node: NodeProcess | None = None, stdin: str = "")
 
 async def _kill(process: trio.Process) -> None:
     process.send_signal(signal.SIGKILL)
+
+
+class Workers(NodeProcess):
+    """A supervisor process, with helpers for observing its workers."""
+
+    def __init__(self, home: Path) -> None:
+        self.peers = f"127.0.0.1:{free_ports(3)[0]}"
+        self.http = f"127.0.0.1:{free_port()}"
+        super().__init__(home / "data", home / "node.log")
+        self.ask_for(2)
+
+    def ask_for(self, workers: int) -> None:
+        """Set the number of workers for the next start."""
+        places = ("--workers-port", "0", "--peer-listen", self.peers, "--http", self.http)
+        self.options = ("--workers", str(workers), *places)
+
+    def pids(self) -> dict[str, int]:
+        """Return the process ids of this data directory's workers, by name."""
+        found = {}
+        for path in Path("/proc").glob("[0-9]*/cmdline"):
+            with suppress(OSError):
+                match = re.search(f"--data-dir={self.data_dir}/([^\0]+)\0", path.read_text())
+                if match:
+                    found[match[1]] = int(path.parent.name)
+        return found
+
+    async def gone(self) -> None:
+        """Wait until no worker is left."""
+        await until(lambda: not self.pids(), 5, every_s=0.01)
+
+    async def until_ready(self, *, no: bool = False) -> None:
+        """Wait until all workers serve, or until one of them does not."""
+        with trio.fail_after(30):
+            while (await http_get(self.http, "/ready"))[0] != (503 if no else 200):  # noqa: ASYNC110
+                await trio.sleep(0.005)

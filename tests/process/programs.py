@@ -9,9 +9,22 @@ import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
+from textwrap import dedent
 from typing import Self
 
 import trio
+
+from chronosdb.client import connect
+from tests.process.conftest import StartNode
+
+PRELUDE = """
+import contextlib, gc, os, sys, threading, time
+from chronosdb.client import ConnectionLost
+from chronosdb.client.sync import connect
+address = sys.argv[1].replace("127.0.0.1", "localhost")
+db = connect(address)
+db.create_topic("t")
+"""
 
 
 class Program:
@@ -65,3 +78,15 @@ class Program:
         """Send SIGTERM, and expect the exit code 0."""
         self.process.terminate()
         await self.exits()
+
+
+async def run(start_node: StartNode, program: str, first: str = "") -> tuple[str, int]:
+    """Run a program that must exit with 0; return its stderr and the number of pending events."""
+    node = await start_node()
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]
+    command += [first + PRELUDE + dedent(program), node.address]
+    with trio.fail_after(60):
+        done = await trio.run_process(command, capture_stderr=True, check=False)
+    assert done.returncode == 0, done.stderr.decode()
+    async with connect(node.address) as db:
+        return done.stderr.decode(), await db.count_pending("t")

@@ -11,8 +11,7 @@ import trio
 from chronosdb.client import AuthError, connect, sync
 from chronosdb.client.cli.app import run
 from chronosdb.node.configuration.config import node_command
-from tests.node.workers.test_processes import Workers
-from tests.process.harness import NodeProcess
+from tests.process.harness import NodeProcess, Workers
 from tests.support.pki import Pki
 
 ADMIN = "canary-of-the-administrator"

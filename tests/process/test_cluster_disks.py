@@ -19,7 +19,7 @@ from tests.process.harness import (
     now_ms,
     publish,
 )
-from tests.process.test_failing_disk import MIB, small_disk
+from tests.process.small_disk import MIB, small_disk
 from tests.support.waiting import until
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -18,12 +17,11 @@ import pytest
 from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.client import Event, sync
+from tests.process.browser import CHROMIUM, FLAGS, act, see
 from tests.process.harness import now_ms
 from tests.support.secured import ADMIN_TOKEN
 from tests.support.soak import soak
 
-CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
-FLAGS = ["--disable-gpu", "--disable-quic", "--disable-sync"]
 HOUR_MS = 3_600_000
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
 
@@ -110,20 +108,6 @@ def log_in(page, view, token=ADMIN_TOKEN):
     page.goto(f"#/{view}")
     page.get_by_label("Token").fill(token)
     page.keyboard.press("Enter")
-
-
-def see(page, text):
-    page.get_by_text(text).locator("visible=true").first.wait_for()
-
-
-def act(page, button, question, outcome, **fields):
-    """Press an action's button, check the question, and confirm."""
-    page.get_by_role("button", name=button, exact=True).first.click()
-    see(page, question)
-    for name, value in fields.items():
-        page.fill(f"dialog [name={name}]", value)
-    page.get_by_role("button", name="Yes, ").click()
-    see(page, outcome)
 
 
 def submit(page, button, verb, outcome, **fields):

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -15,23 +12,7 @@ from chronosdb.client import ChronosError, Client, Overloaded, connect
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish, settled
-
-MIB = 1024 * 1024
-
-
-@contextmanager
-def small_disk(directory: Path, nbytes: int) -> Iterator[Path]:
-    """Mount a tmpfs of `nbytes`, or skip the test if mounting is not permitted."""
-    directory.mkdir()
-    command = ["mount", "-t", "tmpfs", "-o", f"size={nbytes}", "tmpfs", str(directory)]
-    done = subprocess.run(command, capture_output=True, check=False)
-    if done.returncode:
-        pytest.skip(f"{' '.join(command)}: {done.stderr.decode().strip()}")
-    try:
-        yield directory
-    finally:
-        # Unmount lazily, because the node runs until fixture teardown.
-        subprocess.run(["umount", "--lazy", str(directory)], check=True)
+from tests.process.small_disk import MIB, small_disk
 
 
 async def publish_until_refused(db: Client, tally: Ledger, size: int) -> None:

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.doc_runner import steps
+from tests.tidy.doc_runner import normalized, steps
 from tests.tidy.repository import read
-from tests.tidy.test_tour import normalized
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ import trio
 from chronosdb.client import ConnectionLost, connect, sync
 from chronosdb.node.commands.demo import node_process
 from chronosdb.node.workers import process
-from tests.node.health.test_problems import alerting
+from tests.node.health.support import alerting
 from tests.process.harness import TOPIC, chronos, client, free_port, http_get
 from tests.tidy.repository import read
 

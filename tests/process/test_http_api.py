@@ -7,49 +7,23 @@ import shlex
 import shutil
 import signal
 import sys
-from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
-import httpx
 import pytest
 import trio
 
 from chronosdb.client import connect
 from chronosdb.common.tls import client_context
-from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
+from tests.process.http_support import ROOT, client, get_until, serving
 from tests.support.pki import Pki
 
-ROOT = Path(__file__).parents[2]
 GROUP = "/topics/orders/groups/billing"
 #: The default of a cluster's machine. A standalone node relays each request.
 DIRECT = ("--workers-http", "direct")
 pytestmark = pytest.mark.slow
 with_workers = pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.soak)])
-
-
-def client(address, scheme="http", *, verify=False, **options):
-    url = f"{scheme}://{address}/api/v1"
-    return httpx.AsyncClient(base_url=url, timeout=40, trust_env=False, verify=verify, **options)
-
-
-@asynccontextmanager
-async def serving(directory, workers, *options):
-    async with Workers(directory) as node:
-        node.ask_for(workers)
-        node.options += options
-        await node.start(90)
-        yield node
-        assert await node.stop() == 0
-        assert not re.search("unexpected error|Traceback", node.log_text())
-
-
-async def get_until(http, path, condition):
-    with trio.fail_after(30):
-        while not ((reply := await http.get(path)).is_success and condition(reply.json())):  # noqa: ASYNC110
-            await trio.sleep(0.1)
-    return reply.json()
 
 
 async def kill_group(process):

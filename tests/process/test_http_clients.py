@@ -4,47 +4,24 @@ import json
 import os
 import re
 import shutil
-from contextlib import asynccontextmanager
 from urllib.parse import quote
 
 import httpx
 import pytest
 import trio
 
-from tests.process.harness import free_port
-from tests.process.test_dashboard import CHROMIUM, FLAGS, act
-from tests.process.test_http_api import ROOT, client, serving
-from tests.support.waiting import until
+from tests.process.browser import CHROMIUM, FLAGS, act
+from tests.process.http_support import (
+    NGINX,
+    block,
+    client,
+    needs,
+    nginx,
+    run,
+    serving,
+)
 
-NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-NGINX_CONF = """
-daemon off; master_process off; pid nginx.pid; events {}
-http {
-    access_log off;
-    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
-    uwsgi_temp_path tmp; scgi_temp_path tmp;
-    server { listen 127.0.0.1:%d; %s }
-}
-"""
 pytestmark = pytest.mark.slow
-
-
-def needs(tool, reason):
-    return pytest.mark.skipif(
-        not tool and "CHRONOSDB_TEST_HTTP_TOOLS" not in os.environ, reason=reason
-    )
-
-
-def block(document, language, containing):
-    text = (ROOT / document).read_text()
-    blocks = re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-    return next(one for one in blocks if containing in one)
-
-
-async def run(*command, **options):
-    done = await trio.run_process(command, capture_stdout=True, check=False, **options)
-    assert done.returncode == 0, done.stdout.decode()
-    return done.stdout.decode()
 
 
 @pytest.mark.long
@@ -59,19 +36,6 @@ async def test_the_shell_examples_combine(tmp_path):
     assert [reply for reply in replies if "detail" in reply] == []
     assert replies[-1]["events"][0]["payload"] == '{"order":7}'
     assert "not a receipt" in placeholder["detail"]
-
-
-@asynccontextmanager
-async def nginx(directory, locations):
-    """Run nginx on a free port, and yield its URL."""
-    port = free_port()
-    (directory / "nginx.conf").write_text(NGINX_CONF % (port, locations))
-    command = [NGINX, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
-    async with trio.open_nursery() as nursery:
-        await nursery.start(trio.run_process, command)
-        await until((directory / "nginx.pid").exists, every_s=0.02)
-        yield f"http://localhost:{port}"
-        nursery.cancel_scope.cancel()
 
 
 def documented_location(node):

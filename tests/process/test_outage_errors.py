@@ -17,7 +17,7 @@ from tests.contrib.celery_support import close_clients
 from tests.process.cluster_nodes import Cluster
 from tests.process.faults_machine import SyncDelay
 from tests.process.harness import chronos, free_port, http_get
-from tests.process.test_failing_disk import MIB, small_disk
+from tests.process.small_disk import MIB, small_disk
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]

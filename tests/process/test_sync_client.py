@@ -26,21 +26,9 @@ from chronosdb.client.sync.bridge import _Block
 from chronosdb.client.sync.client import SyncClusterAdmin, SyncDeadLetters, SyncSchedules
 from tests.process.conftest import StartNode
 from tests.process.harness import now_ms
+from tests.process.sync_thread import in_thread
 
 pytestmark = pytest.mark.slow
-
-
-async def in_thread(server: str, work: Callable[[SyncClient, str], None]) -> None:
-    """Call `work(client, address)` in a thread, against a node that has only a new topic "t"."""
-
-    def run() -> None:
-        with connect(server, timeout=20) as db:
-            while topics := db.topics():
-                db.delete_topic(topics[0].name)
-            db.create_topic("t", partitions=2)
-            work(db, server)
-
-    await trio.to_thread.run_sync(run)
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from tests.costs.meter import Meter
 from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
 from tests.process.harness import free_port
-from tests.process.test_sync_lifetime import run
+from tests.process.programs import run
 from tests.support.pki import Pki
 from tests.support.soak import soak
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.process.test_sync_client import in_thread
+from tests.process.sync_thread import in_thread
 
 pytestmark = pytest.mark.slow
 

@@ -2,37 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from textwrap import dedent
-
 import pytest
-import trio
 
-from chronosdb.client import connect
 from tests.process.conftest import StartNode
+from tests.process.programs import run
 
 pytestmark = pytest.mark.slow
-
-PRELUDE = """
-import contextlib, gc, os, sys, threading, time
-from chronosdb.client import ConnectionLost
-from chronosdb.client.sync import connect
-address = sys.argv[1].replace("127.0.0.1", "localhost")
-db = connect(address)
-db.create_topic("t")
-"""
-
-
-async def run(start_node: StartNode, program: str, first: str = "") -> tuple[str, int]:
-    """Run a program that must exit with 0; return its stderr and the number of pending events."""
-    node = await start_node()
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]
-    command += [first + PRELUDE + dedent(program), node.address]
-    with trio.fail_after(60):
-        done = await trio.run_process(command, capture_stderr=True, check=False)
-    assert done.returncode == 0, done.stderr.decode()
-    async with connect(node.address) as db:
-        return done.stderr.decode(), await db.count_pending("t")
 
 
 @pytest.mark.long

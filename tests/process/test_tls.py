@@ -17,10 +17,9 @@ from bench.host import free_ports
 from chronosdb.client import AuthError, TlsError, connect, sync
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
-from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
-from tests.process.harness import TOPIC, NodeProcess, events, free_port, http_get, now_ms
+from tests.process.harness import TOPIC, NodeProcess, Workers, events, free_port, http_get, now_ms
 from tests.support.pki import Pki
 from tests.support.waiting import until
 

@@ -14,8 +14,8 @@ import trio
 
 from chronosdb.client import Event, connect
 from tests.process.harness import NodeProcess, chronos, free_port
-from tests.process.test_http_clients import NGINX, needs, nginx
-from tests.process.test_webhooks import loopback_receiver
+from tests.process.http_support import NGINX, needs, nginx
+from tests.process.loopback_receiver import loopback_receiver
 
 pytestmark = [pytest.mark.slow, pytest.mark.soak]
 

@@ -3,8 +3,6 @@
 import json
 import os
 import signal
-import time
-from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 
@@ -12,38 +10,10 @@ import pytest
 import trio
 
 from chronosdb.client import Event, connect, sync
-from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
-from tests.process.harness import NodeProcess, chronos, free_port, http_get, now_ms
-from tests.support.webhooks import Receiver, after, hang
-
-
-class LoopbackReceiver(Receiver):
-    def __init__(self, nursery):
-        super().__init__(lambda: time.time() * 1000)
-        self._nursery = nursery
-        self._port = free_port()
-        self.origin = f"http://127.0.0.1:{self._port}"
-        self.flags = ("--webhook-allow", self.origin, "--webhook-allow-net", "127.0.0.1")
-
-    async def start(self):
-        await self._nursery.start(self._listen)
-
-    def stop(self):
-        self._scope.cancel()
-
-    async def _listen(self, task_status):
-        with trio.CancelScope() as self._scope:
-            await trio.serve_tcp(self.serve, self._port, host="127.0.0.1", task_status=task_status)
-
-
-@asynccontextmanager
-async def loopback_receiver():
-    async with trio.open_nursery() as nursery:
-        receiver = LoopbackReceiver(nursery)
-        await receiver.start()
-        yield receiver
-        nursery.cancel_scope.cancel()
+from tests.process.harness import NodeProcess, Workers, chronos, free_port, http_get, now_ms
+from tests.process.loopback_receiver import loopback_receiver
+from tests.support.webhooks import after, hang
 
 
 def timed(count, span_ms):

@@ -12,8 +12,7 @@ from chronosdb.raft import (
     Status,
     limits,
 )
-from tests.raft.machine import Machine
-from tests.raft.test_state import copied
+from tests.raft.machine import Machine, copied
 
 
 def test_assignment_requires_the_current_generation(machine):

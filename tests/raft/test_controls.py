@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from chronosdb.raft import CreateTopic, PauseGroup, PutGroup, UpdateGroup
-from tests.raft.test_state import copied
+from tests.raft.machine import copied
 
 
 def test_controls_outlast_a_repeated_creation_and_a_snapshot(machine):

@@ -9,35 +9,14 @@ import pytest
 from chronosdb.raft import (
     NO_LEADER,
     AlterPartitions,
-    CreateTopic,
     Move,
-    PartitionChange,
     PlanMoves,
     RegisterIncarnation,
     RegisterNode,
     RemoveNode,
-    Result,
     Status,
 )
-from tests.raft.machine import Machine
-
-
-class Cluster(Machine):
-    """Three nodes, and a topic "t" of two partitions on all of them."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        for node in ("n1", "n2", "n3"):
-            self.do(RegisterNode(node, "h:1", 1))
-        self.do(CreateTopic("t", 2, {"replication": 3}))
-
-    def current(self, partition: int = 0) -> PartitionChange:
-        t = self.state.view.topics["t"]
-        p = partition
-        return PartitionChange("t", p, t.versions[p], t.leaders[p], t.replicas[p], t.isrs[p])
-
-    def alter(self, **change: object) -> Result:
-        return self.do(AlterPartitions((replace(self.current(), **change),)))
+from tests.raft.partition_machine import Cluster
 
 
 def test_an_election_raises_the_epoch_and_nothing_else_does():

@@ -13,8 +13,8 @@ from chronosdb.raft import (
     PutGroup,
     Status,
 )
-from tests.raft.test_partitions import Cluster
-from tests.raft.test_state import copied
+from tests.raft.machine import copied
+from tests.raft.partition_machine import Cluster
 
 
 class Sealing(Cluster):

@@ -31,7 +31,7 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.machine.encoding import encode
 from chronosdb.raft.machine.state import ClusterState
-from tests.raft.machine import Machine
+from tests.raft.machine import Machine, copied
 from tests.raft.strategies import requests
 
 
@@ -41,12 +41,6 @@ def _epochs(before: ClusterView, after: ClusterView) -> Iterator[tuple[int, int]
         later = after.topics.get(name)
         if later is not None and later.id == topic.id:
             yield from zip(topic.epochs, later.epochs, strict=True)
-
-
-def copied(state: ClusterState) -> ClusterState:
-    copy = ClusterState()
-    copy.restore(msgpack.unpackb(msgpack.packb(state.to_plain())))
-    return copy
 
 
 @given(st.lists(requests(), max_size=60), st.data())

@@ -17,7 +17,7 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.machine.state import ClusterState
 from chronosdb.raft.offline import decode_view, encode_view
-from tests.raft.test_schedules import Machine
+from tests.raft.schedule_machine import Machine
 
 
 @pytest.fixture

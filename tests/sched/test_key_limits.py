@@ -20,7 +20,7 @@ from chronosdb.sched import (
     pacer,
 )
 from tests.sched.clocks import instant, monotonic
-from tests.sched.test_fair import positions, read
+from tests.sched.keyed_events import positions, read
 from tests.support.soak import soak_after
 
 POLICY = RetryPolicy(ack_timeout_ms=10**9)

@@ -16,6 +16,18 @@ from typing import Final, NamedTuple
 ADDRESS: Final = "127.0.0.1:9000"
 ENVIRONMENT: Final = {"CHRONOS_LISTEN": "127.0.0.1:0", "CHRONOS_HTTP": "off"}
 TIMEOUT_S: Final = 60
+#: Output that varies between runs.
+VOLATILE: Final = re.compile(
+    r"""\d{4}-\d\d-\d\dT[\d:.]+Z     # times
+    | \+?\b(?:\d+m\ )?[\d.]+m?s\b  # lateness, uptime
+    | \b[\d.]+\ [KMGT]?i?B\b        # sizes
+    | \d+%                          # how busy a node is
+    | \b[0-9a-f]{8,}\b | \d{3,}     # random names, log positions
+    | \d+(?=\ valid\ records)       # how records were grouped
+    | (?<=already\ stored,\ )\w+    # a duplicate's state: a slow machine finds it fired
+    """,
+    re.VERBOSE,
+)
 
 
 class Step(NamedTuple):
@@ -92,3 +104,8 @@ class DocRunner:
         _, ready_on, address = node.stdout.readline().partition("ready on ")
         assert ready_on, "the node did not start"
         self._address = address.strip()
+
+
+def normalized(text: str) -> list[str]:
+    """Split output into lines, masking the parts that vary between runs."""
+    return [VOLATILE.sub("…", line).rstrip() for line in text.splitlines()]

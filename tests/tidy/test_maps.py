@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.repository import ROOT, read
-from tests.tidy.test_seams import SEAMS
+from tests.tidy.repository import ROOT, SEAMS, read
 
 DOCUMENTS = sorted(
     str(path.relative_to(ROOT))

@@ -8,32 +8,7 @@ from pathlib import PurePath
 
 import pytest
 
-from tests.tidy.repository import EVERYTHING, SOURCES, pyproject, read
-
-#: The files that may touch the outside world, and why.
-SEAMS = {
-    "client/chronosdb/client/cli/worker/monitoring.py": "the worker's HTTP listener",
-    "client/chronosdb/client/cli/worker/pool.py": "the worker's processes",
-    "client/chronosdb/client/cli/worker/process.py": "the wait for a node, outside the event loop",
-    "client/chronosdb/client/runtime/asyncio_stream.py": "the client's sockets on asyncio",
-    "client/chronosdb/client/runtime/log_queue.py": "the thread that writes to standard error",
-    "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
-    "client/chronosdb/client/runtime/threads.py": "the client's threads",
-    "client/chronosdb/contrib/celery/runtime.py": "the Celery transport's waits and threads",
-    "node/chronosdb/node/runtime/clock.py": "the node's clock",
-    "node/chronosdb/node/runtime/driver.py": "the monotonic clock of a real node's event loop",
-    "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
-    "node/chronosdb/node/runtime/socket_passing.py": "the sockets that a supervisor passes on",
-    "node/chronosdb/node/runtime/streams.py": "the node's sockets",
-    "node/chronosdb/node/runtime/threads.py": "the node's threads",
-    "node/chronosdb/node/runtime/loop_reads.py": "which thread may abandon its reads",
-    "node/chronosdb/node/runtime/watched_views.py": "the lock of an abandoned read",
-    "node/chronosdb/testing/local_node.py": "the thread and the clock of a node in a test",
-    "node/chronosdb/testing/loopback.py": "the sockets of that node",
-    "node/chronosdb/testing/thread_pacing.py": "recognizes a test's threads",
-    "node/chronosdb/testing/random_source.py": "seeded randomness for tests",
-    "wal/chronosdb/wal/os_disk.py": "the disk",
-}
+from tests.tidy.repository import EVERYTHING, SEAMS, SOURCES, pyproject, read
 
 BANNED = "TID251"
 LINT = pyproject()["tool"]["ruff"]["lint"]

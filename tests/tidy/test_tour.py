@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from tests.support.soak import soak_after
-from tests.tidy.doc_runner import DocRunner, Step, steps
+from tests.tidy.doc_runner import DocRunner, Step, normalized, steps
 from tests.tidy.repository import read
 
 #: Document → its text and the number of node starts in it.
@@ -18,23 +17,6 @@ TOURS: Final = {
     "docs/first-steps.md": (read("docs/first-steps.md"), 2),
     "docs/cli.md": (read("docs/cli.md"), 1),
 }
-#: Output that varies between runs.
-VOLATILE: Final = re.compile(
-    r"""\d{4}-\d\d-\d\dT[\d:.]+Z     # times
-    | \+?\b(?:\d+m\ )?[\d.]+m?s\b  # lateness, uptime
-    | \b[\d.]+\ [KMGT]?i?B\b        # sizes
-    | \d+%                          # how busy a node is
-    | \b[0-9a-f]{8,}\b | \d{3,}     # random names, log positions
-    | \d+(?=\ valid\ records)       # how records were grouped
-    | (?<=already\ stored,\ )\w+    # a duplicate's state: a slow machine finds it fired
-    """,
-    re.VERBOSE,
-)
-
-
-def normalized(text: str) -> list[str]:
-    """Split output into lines, masking the parts that vary between runs."""
-    return [VOLATILE.sub("…", line).rstrip() for line in text.splitlines()]
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect as i
 
+from chronosdb.wire import errors as e
 from chronosdb.wire.limits import MAX_NAME_CHARS, NAME_PATTERN
 
 _RANGES = {
@@ -17,6 +18,11 @@ _RANGES = {
     (-(2**63), 2**63 - 1): "i64",
     (None, None): "int",
 }
+KINDS = [
+    kind
+    for kind in vars(e).values()
+    if isinstance(kind, type) and e.ChronosError in kind.__mro__[1:]
+]
 
 
 def row_of(kind: type[msgspec.Struct]) -> str:

@@ -5,12 +5,7 @@ import copy
 import pytest
 
 from chronosdb.wire import errors as e
-
-KINDS = [
-    kind
-    for kind in vars(e).values()
-    if isinstance(kind, type) and e.ChronosError in kind.__mro__[1:]
-]
+from tests.wire.protocol_rows import KINDS
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -12,8 +12,8 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.frames import frame
 from tests.tidy.repository import read
+from tests.wire.protocol_rows import KINDS as ERRORS
 from tests.wire.protocol_rows import row_of, struct_of, structs_in
-from tests.wire.test_errors import KINDS as ERRORS
 
 TEXT = read("docs/protocol.md")
 BY_CLIENT = {*get_args(m.ClientMessage)}

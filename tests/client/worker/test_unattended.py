@@ -10,10 +10,8 @@ import trio
 
 from chronosdb.client import Event, Reject, RetryLater, Worker, WorkerStuck
 from chronosdb.client.sync import SyncDelivery
-from tests.client.worker.test_worker import db, outcome, run_for, worker_of  # noqa: F401
+from tests.client.worker.support import outcome, run_for, worker_of
 from tests.support.waiting import until
-
-# ruff: noqa: F811
 
 
 @pytest.fixture

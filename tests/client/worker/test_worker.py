@@ -23,6 +23,7 @@ from chronosdb.client import (
     Worker,
 )
 from chronosdb.client.sync import SyncClient, SyncDelivery
+from tests.client.worker.support import outcome, run_for, worker_of
 
 
 @dataclass
@@ -31,31 +32,6 @@ class Order:
 
 
 class Opaque: ...
-
-
-@pytest.fixture
-async def db(chronos_broker):
-    async with chronos_broker.connect() as client:
-        await client.create_topic("t", max_attempts=2, ack_timeout_ms=2000, backoff_ms=100)
-        yield client
-
-
-def worker_of(function, **options) -> Worker:
-    worker = Worker(grace=5)
-    worker.handler("t", group="g", **options)(function)
-    return worker
-
-
-async def run_for(seconds: float, worker: Worker, db: Client, events: int = 1) -> None:
-    await db.publish_many("t", [Event(payload=b'{"number": 7}')] * events)
-    async with worker.running(db):
-        await trio.sleep(seconds)
-
-
-async def outcome(db: Client) -> tuple[int, list[str]]:
-    """Return the number of unfinished events and the reasons of the dead letters."""
-    [group] = await db.groups("t")
-    return group.lag, [letter.reason async for letter in db.dlq.list("t")]
 
 
 async def test_concurrency_is_reached_and_not_exceeded(db) -> None:

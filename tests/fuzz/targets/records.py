@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.stored.records import Kind
 from tests.fuzz.target import Feature, Target
-from tests.node.partition.test_format import example_log
+from tests.node.partition.example_log import example_log
 
 
 @cache

@@ -1,6 +1,6 @@
 """Restoring cancelled events, and replaying them by cancel time."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import pytest
 import trio
@@ -16,32 +16,14 @@ from chronosdb.client import (
 from chronosdb.node.api import restoring
 from chronosdb.node.replay import cancel_scan
 from chronosdb.raft import FeatureLevel
-from tests.node.metadata.test_feature_level import install
+from tests.node.api.support import FAR_MS, pending, publish, topic
 from tests.node.partition.support import DAY_MS, NODE, SHORT, first_offset
+from tests.support.feature_levels import install
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
 from tests.support.soak import soak
-
-FAR_MS = START_MS + 1000 * DAY_MS
-
-
-@asynccontextmanager
-async def topic(clock, partitions=1, node=None, **settings):
-    async with broker(clock, **node or {}) as running, running.library() as db:
-        await db.create_topic("t", partitions, **settings)
-        yield running, db
-
-
-async def publish(db, *names, **options):
-    for name in names:
-        await db.publish("t", name.encode(), message_id=name, **{"at": FAR_MS} | options)
-
-
-async def pending(db):
-    return sorted([event.message_id async for event in db.pending("t")])
-
 
 running = fixture_of(topic)
 _, db = parts_of("running", 2)

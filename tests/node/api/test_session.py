@@ -13,7 +13,7 @@ from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_TIME_MS
-from tests.node.metadata.test_feature_level import mixed
+from tests.support.feature_levels import mixed
 from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import event
 

@@ -5,9 +5,9 @@ import trio
 
 from chronosdb.client import CancelPeriod, InvalidArgument, RestoreResult, prepare_event
 from chronosdb.testing.threads import InlineThreads
-from tests.node.api.test_restore import FAR_MS, pending, publish, topic
-from tests.node.metadata.test_feature_level import install
+from tests.node.api.support import FAR_MS, pending, publish, topic
 from tests.support import http_api
+from tests.support.feature_levels import install
 from tests.support.in_process import START_MS, broker
 
 

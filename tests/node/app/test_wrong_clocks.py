@@ -9,8 +9,8 @@ import trio
 from chronosdb.node.health.clock_steps import clock_metrics
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.machine import DATA_DIR
-from tests.node.metadata.test_feature_level import install
 from tests.node.partition.support import DAY_MS, HOUR_MS
+from tests.support.feature_levels import install
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker

@@ -15,8 +15,7 @@ from pathlib import Path
 import trio
 
 from chronosdb.client import Event, connect
-from tests.node.workers.test_processes import Workers
-from tests.process.harness import NodeDied, NodeProcess, chronos, free_port, now_ms
+from tests.process.harness import NodeDied, NodeProcess, Workers, chronos, free_port, now_ms
 
 DRILLS = ("node:cluster", "cluster:workers", "workers:node", "recover")
 PRELOAD_BATCHES = 200

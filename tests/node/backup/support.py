@@ -7,6 +7,7 @@ import trio
 from chronosdb.client import Event
 from chronosdb.client.backup_source import BackupSource
 from chronosdb.node.backup.create import create_backup
+from chronosdb.node.backup.recover import plan_recovery, recover
 from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup
 from chronosdb.node.configuration.config import Config
@@ -115,3 +116,9 @@ async def pending(db):
 
 def files(disk):
     return {path: disk.read_file(path) for path in disk.files()}
+
+
+def recover_node(node):
+    with plan_recovery(node.environment(), DATA_DIR) as plan:
+        recover(node.environment(), plan)
+    return plan

@@ -15,7 +15,16 @@ from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import Locked, LogFailed
-from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pending, publish, source
+from tests.node.backup.support import (
+    START_MS,
+    Vault,
+    drain,
+    new_cluster,
+    pending,
+    publish,
+    recover_node,
+    source,
+)
 from tests.support.in_cluster import Node, cluster
 from tests.support.partition_log import empty_journal
 
@@ -50,12 +59,6 @@ async def lose_cluster(nodes):
     for node in nodes.nodes.values():
         await node.kill()
     return expected
-
-
-def recover_node(node):
-    with plan_recovery(node.environment(), DATA_DIR) as plan:
-        recover(node.environment(), plan)
-    return plan
 
 
 async def test_a_backup_follows_a_failover_and_restores_on_a_standalone_node(autojump_clock):

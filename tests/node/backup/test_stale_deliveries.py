@@ -11,8 +11,8 @@ from chronosdb.raft.offline import decode_view, encode_view
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.node.backup.support import Vault, restore, source
-from tests.node.metadata.test_feature_level import install
 from tests.support.data_loss import accept_loss, corrupt_commit_journal
+from tests.support.feature_levels import install
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker

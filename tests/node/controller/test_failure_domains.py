@@ -10,7 +10,7 @@ from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.controller.voters import next_change
 from chronosdb.raft import NodeInfo
-from tests.node.controller.test_operations import latecomer, until_healthy
+from tests.node.controller.support import latecomer, until_healthy
 from tests.raft.sites import named
 from tests.support.in_cluster import cluster, unstarted_cluster
 from tests.support.waiting import until

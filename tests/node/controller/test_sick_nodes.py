@@ -7,7 +7,7 @@ import trio
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.wire.errors import NotLeader
-from tests.node.health.test_problems import problems
+from tests.node.health.support import problems
 from tests.support.in_cluster import cluster
 from tests.support.raw_client import event
 from tests.support.sick_disks import sick_disks

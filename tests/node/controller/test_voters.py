@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from chronosdb.client import Client
 from chronosdb.node.configuration.config import Address
 from chronosdb.wire.errors import ChronosError
-from tests.node.controller.test_operations import latecomer, until_healthy
+from tests.node.controller.support import latecomer, until_healthy
 from tests.support.in_cluster import Cluster, cluster
 
 

@@ -9,26 +9,12 @@ import trio
 
 from chronosdb.wire import partition_for
 from chronosdb.wire.limits import MAX_META_BYTES
-from tests.support.cluster_consumer import ClusterConsumer, attached, publish
+from tests.node.events.support import letters
+from tests.support.cluster_consumer import attached, publish
 from tests.support.in_cluster import Cluster
-from tests.support.raw_client import Delivery, event
+from tests.support.raw_client import event
 
 PARTITIONS = 6
-
-
-async def letters(nodes: Cluster, ms: float = 3000) -> list[Delivery]:
-    """Return what a new group receives from the dead-letter topic."""
-    number = trio.current_time()
-    reader = ClusterConsumer(
-        "reader", f"dead{number}", {n.name: await n.connect() for n in nodes.running}
-    )
-    for node, client in reader.clients.items():
-        reader.subscriptions[node] = await client.subscribe(
-            reader.group, topic="t.dlq", member="reader"
-        )
-    got = await reader.drain(ms)
-    await reader.vanish()
-    return got
 
 
 async def all_nacked(nodes: Cluster, **given: Any) -> None:

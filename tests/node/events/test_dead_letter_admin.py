@@ -12,26 +12,10 @@ from trio.testing import MockClock
 from chronosdb.client import Client, DeadLetter, InvalidArgument, NotFound
 from chronosdb.wire import Row
 from chronosdb.wire import messages as m
+from tests.node.events.support import ONCE, fail, fail_at
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 from tests.support.reads import Reads
-
-ONCE = {"max_attempts": 1, "backoff_ms": 0, "backoff_max_ms": 0}
-
-
-async def fail(client: RawClient, *rows: Row, group: str = "g", reason: str = "bad") -> None:
-    """Publish events and have a group nack them."""
-    await client.publish(*rows)
-    await fail_at(client, len(rows), group=group, reason=reason)
-
-
-async def fail_at(client: RawClient, n: int, *, group: str = "g", reason: str = "bad") -> None:
-    """Subscribe, nack the next `n` events, and unsubscribe."""
-    number = await client.subscribe(group)
-    for delivery in await client.events(n):
-        await client.nack(delivery, reason=reason)
-    await client.drain(1000)  # Let them reach the dead-letter topic.
-    await client.unsubscribe(number)
 
 
 async def letters(db: Client, topic: str = "t", **chosen: Any) -> list[DeadLetter]:

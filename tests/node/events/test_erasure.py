@@ -1,6 +1,6 @@
 """Erasing a key hides its events at once, and later removes their bytes from every replica."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from random import Random
 
@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from chronosdb.client import (
-    ChronosError,
     Conflict,
     EraseResult,
     Event,
@@ -24,22 +23,17 @@ from chronosdb.node.partition.stored import records
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import source
-from tests.node.metadata.test_feature_level import install, roll
+from tests.node.events.support import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
 from tests.node.scrub.support import SCRUB, segments
+from tests.support.feature_levels import install, roll
 from tests.support.http_api import Api, everywhere
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
 from tests.support.waiting import until
 
-CANARY = b"canary@example.org"
 FAR_MS = START_MS + 1000 * DAY_MS
 SOON = {"erasure_delay_ms": 5000, **NODE}
-
-
-def holders(*nodes, data=CANARY):
-    """List the files that hold `data`."""
-    return [p for node in nodes for p in node.disk.files() if data in node.disk.read_file(p)]
 
 
 async def fill(db, **settings):
@@ -70,15 +64,6 @@ async def consumed(db, group="g", **options):
                 got.append(event.message_id)
                 await event.ack()
     return got
-
-
-async def finished(db):
-    with trio.fail_after(200):
-        while True:
-            with suppress(ChronosError):
-                if (await db.erasure_status("t")).done:
-                    return
-            await trio.sleep(1)
 
 
 KEPT = {"kept-now": b"other", "kept-far": b"other"}

@@ -5,7 +5,7 @@ import trio
 
 from chronosdb.client import Conflict, Worker
 from chronosdb.node.groups.subscription import Subscription
-from tests.node.metadata.test_feature_level import install
+from tests.support.feature_levels import install
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster, unstarted_cluster
 from tests.support.secured import secured_broker, token_of

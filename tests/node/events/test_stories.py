@@ -1,63 +1,18 @@
 """An event's outcome in each group, the lists of running and retrying events, and retrying now."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
 from chronosdb.client import Event, InvalidArgument, NotFound, Worker
+from tests.node.events.support import anywhere, consume, key_error, on_one_node, outcome, states
 from tests.support.http_api import everywhere, ids, publish
-from tests.support.in_cluster import cluster
-from tests.support.in_process import topic_broker
 
 G = "/topics/t/groups/g"
 HOUR_S = 3600
 
 
-@asynccontextmanager
-async def on_one_node(clock, **settings):
-    async with topic_broker(clock, partitions=2, topic=settings) as (node, _), node.library() as db:
-        yield db
-
-
-@asynccontextmanager
-async def on_a_cluster(clock, **settings):
-    async with cluster(clock) as nodes:
-        await nodes.topic(**settings)
-        async with nodes.library() as db:
-            yield db
-
-
-anywhere = pytest.mark.parametrize(
-    "start", [on_one_node, pytest.param(on_a_cluster, marks=pytest.mark.soak)]
-)
-
-
-def consume(db, group="g", **options):
-    return db.consume("t", group=group, **{"mode": "shared"} | options)
-
-
-async def states(db, message_id="a"):
-    return {one.group: one.state for one in (await db.story("t", message_id)).groups}
-
-
-async def outcome(db, message_id="a"):
-    return (await db.story("t", message_id)).of("g")
-
-
 async def listed(db, state=None):
     return sorted([one.event.message_id async for one in db.group_events("t", "g", state=state)])
-
-
-def render(order):
-    return order["template"]
-
-
-def key_error():
-    try:
-        render({})
-    except KeyError as error:
-        return error
 
 
 @anywhere

@@ -7,11 +7,19 @@ from chronosdb.client import Conflict, InvalidArgument
 from chronosdb.node.events import outcomes
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outcomes import Outcomes
-from tests.node.events.test_stories import consume, key_error, outcome
-from tests.node.events.test_withdrawal import drained, queue_up, withdraw
-from tests.node.metadata.test_feature_level import mixed
-from tests.node.partition.support import NODE, SHORT, all_of, days, first_offset, restart_and_wait
-from tests.node.partition.test_disk_errors import KB, SMALL, fill_up
+from tests.node.events.support import consume, drained, key_error, outcome, queue_up, withdraw
+from tests.node.partition.support import (
+    KB,
+    NODE,
+    SHORT,
+    SMALL,
+    all_of,
+    days,
+    fill_up,
+    first_offset,
+    restart_and_wait,
+)
+from tests.support.feature_levels import mixed
 from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
 

@@ -4,35 +4,23 @@ import pytest
 import trio
 
 from chronosdb.client import Event, Overloaded
-from tests.node.events.test_stories import anywhere, consume, on_one_node, states
-from tests.node.metadata.test_feature_level import install
+from tests.node.events.support import (
+    anywhere,
+    consume,
+    drain,
+    drained,
+    on_one_node,
+    queue_up,
+    states,
+    withdraw,
+)
+from tests.support.feature_levels import install
 from tests.support.http_api import everywhere, ids, publish
 from tests.support.in_cluster import unstarted_cluster
 from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker
 
 G = "/topics/t/groups/g"
-
-
-async def queue_up(db, names="abc", key="k"):
-    await db.publish_many("t", [Event(payload=b"", message_id=name, key=key) for name in names])
-
-
-async def withdraw(db, name="b"):
-    return (await db.cancel("t", name, queued=True)).outcome
-
-
-async def drain(events):
-    names = ""
-    while event := await events.receive(2):
-        names += event.message_id
-        await event.ack()
-    return names
-
-
-async def drained(db, group="g", **options):
-    async with consume(db, group, **options) as events:
-        return await drain(events)
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])

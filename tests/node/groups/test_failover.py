@@ -9,8 +9,8 @@ from trio.testing import MockClock
 from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
-from tests.node.events.test_cluster_dead_letters import letters
-from tests.node.schedules.test_cluster_schedules import assert_all_once, begun
+from tests.node.events.support import letters
+from tests.node.schedules.support import assert_all_once, begun
 from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, owners, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, RawClient, event

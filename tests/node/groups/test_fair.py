@@ -10,7 +10,7 @@ from chronosdb.raft import FeatureLevel, PutGroup
 from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import fair, keyed
 from chronosdb.wire import messages as m
-from tests.node.groups.test_keyed import ids, publish
+from tests.node.groups.support import ids, publish
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event

@@ -6,7 +6,7 @@ import trio
 from chronosdb.client import Conflict, Event, InvalidArgument
 from chronosdb.client.cli.outcomes import summary
 from chronosdb.sched import key_lines
-from tests.node.groups.test_keyed import ids, publish
+from tests.node.groups.support import ids, publish
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.webhooks import URL, hooked
 

@@ -12,18 +12,9 @@ import trio
 from chronosdb.client import ChronosError, Event
 from chronosdb.raft import FeatureLevel, PutGroup
 from chronosdb.raft.machine.features import required_level
+from tests.node.groups.support import ids, publish
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
-from tests.support.raw_client import RawClient, event
-
-
-async def publish(client: RawClient, *names: str) -> None:
-    """Publish events whose key is the first letter of their id."""
-    await client.publish(*(event(name, key=name[:1].encode()) for name in names))
-
-
-def ids(deliveries) -> list[str]:
-    return [delivery.message_id for delivery in deliveries]
 
 
 async def test_a_retry_blocks_only_its_key_even_after_a_crash(node, client):

@@ -14,7 +14,7 @@ from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
-from tests.node.groups.test_keyed import ids, publish
+from tests.node.groups.support import ids, publish
 from tests.support.fleet import LONG_S, fleet_of, jobs
 from tests.support.http_api import Api
 

@@ -8,7 +8,7 @@ import trio
 
 from chronosdb.client import Event
 from chronosdb.node.partition.delivering.group import Group
-from tests.node.groups.test_starts import count_starts, freezable, limited
+from tests.node.groups.support import count_starts, freezable, limited
 
 
 @pytest.fixture

@@ -1,7 +1,5 @@
 """What a node does for I30. `tests/handlers` judges the starts of real workers."""
 
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 
@@ -10,25 +8,9 @@ from chronosdb.contrib.celery.names import Names
 from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.unstarted import Unstarted
 from chronosdb.wire import messages as m
-from tests.node.groups.test_keyed import ids, publish
+from tests.node.groups.support import count_starts, freezable, ids, limited, publish
 from tests.support.http_api import Api
 from tests.support.in_process import topic_broker
-from tests.support.stopped_tasks import Process
-
-
-async def limited(db, topic="t", group="g", **limits):
-    await db.create_group(topic, group, mode="fair")
-    await db.update_group(topic, group, **limits)
-
-
-async def count_starts(db, topic="t", group="g"):
-    """Handle the events that can start within the next seconds, and count them."""
-    count = 0
-    async with db.consume(topic, group=group, mode="fair") as events:
-        while event := await events.receive(5):
-            await event.ack()
-            count += 1
-    return count
 
 
 async def test_a_rate_counts_starts_and_not_deliveries(db):
@@ -140,26 +122,6 @@ def test_a_member_that_announces_nothing_takes_bounded_memory():
     for _ in range(1000):
         unstarted.add(frame, 100)
     assert len(unstarted._frames) < 100
-
-
-@asynccontextmanager
-async def freezable(node, consume):
-    """Run `consume(db)` as a process of its own."""
-    process = Process()
-
-    async def run():
-        with process.bearing():
-            async with node.library("frozen") as db:
-                await consume(db)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(run)
-        await trio.sleep(1)
-        try:
-            yield process
-        finally:
-            nursery.cancel_scope.cancel()
-            process.go_on()
 
 
 def hanging_worker(mode=None):

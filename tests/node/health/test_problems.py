@@ -4,7 +4,6 @@ import re
 
 import pytest
 import trio
-from prometheus_client.parser import text_string_to_metric_families
 
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.health import overview
@@ -14,37 +13,13 @@ from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_met
 from chronosdb.node.monitoring.prometheus import metrics_page
 from chronosdb.wire import messages as m
 from chronosdb.wire.problems import ProblemKind
-from tests.node.controller.test_operations import latecomer, state, until_healthy
+from tests.node.controller.support import latecomer, state, until_healthy
+from tests.node.health.support import MIB, alerting, leave_free, problems
 from tests.node.partition.support import NODE, SHORT, all_of, days
 from tests.support.in_cluster import cluster
-from tests.support.in_process import DATA_DIR, topic_broker
+from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 from tests.tidy.repository import read
-
-MIB = 1024 * 1024
-
-
-def alerting(page):
-    """Return the severity, by kind, of the shipped problem alerts whose condition holds on a page."""
-    rules = re.findall(
-        r'\((\w+)\{kind="(\w+)"\}\) > 0(?:\.5)?\n.*\n.*\n +severity: (\w+)',
-        read("configs/alerts.yml"),
-    )
-    samples = {
-        (sample.name, sample.labels.get("kind")): sample.value
-        for family in text_string_to_metric_families(page)
-        for sample in family.samples
-    }
-    return {kind: severity for metric, kind, severity in rules if samples[metric, kind] > 0}
-
-
-async def problems(node):
-    return {one.kind: one for one in (await state(node)).cluster.problems}
-
-
-def leave_free(node, nbytes):
-    node.disk.capacity = 1 << 40
-    node.disk.capacity -= node.disk.free_bytes(DATA_DIR) - nbytes
 
 
 async def test_nodes_fail_one_after_the_other_and_return(nodes):

@@ -13,9 +13,8 @@ from chronosdb.node.partition.writing import commit_loop
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DataDir, Log, LogFailed, LogOptions
 from chronosdb.wal.journal_replay import read_journal
-from tests.node.backup.test_cluster import recover_node
-from tests.node.integrity.test_one_bad_disk import PATIENT, kill, publish, roles, start, stored
-from tests.node.metadata.test_feature_level import install
+from tests.node.backup.support import recover_node
+from tests.node.integrity.support import PATIENT, kill, publish, roles, start, stored
 from tests.support.data_loss import (
     COMMIT_JOURNAL,
     FileCopy,
@@ -25,6 +24,7 @@ from tests.support.data_loss import (
     segment_files,
     truncate_logs,
 )
+from tests.support.feature_levels import install
 from tests.support.in_cluster import cluster
 from tests.support.in_process import DATA_DIR, broker, topic_broker
 from tests.support.partition_log import FIRST, read_log

@@ -1,6 +1,5 @@
 """The feature level rises only when every node supports it. Real versions: `make upgrade-test`."""
 
-from contextlib import asynccontextmanager
 from dataclasses import fields, replace
 
 import pytest
@@ -14,39 +13,12 @@ from chronosdb.raft import LATEST_LEVEL, PutClusterSettings, UpdateTopic
 from chronosdb.raft.machine.encoding import _OPS
 from chronosdb.raft.machine.features import COMMAND_LEVELS
 from chronosdb.wal import DataDir
-from tests.support.in_cluster import unstarted_cluster
+from tests.support.feature_levels import NAMES, install, mixed, roll
 from tests.support.in_process import DATA_DIR, broker
-
-NAMES = ("n1", "n2", "n3")
-
-
-def install(node, level):
-    """Make the node's next start that of a version which supports `level`."""
-    node.environment = lambda: replace(type(node).environment(node), supported_level=level)
-
-
-async def roll(nodes, *names, to=LATEST_LEVEL):
-    for name in names:
-        await nodes[name].stop()
-        install(nodes[name], to)
-        await nodes[name].start()
-        await trio.sleep(1.5)
 
 
 def levels(nodes):
     return {node.view.feature_level for node in nodes.running}
-
-
-@asynccontextmanager
-async def mixed(_clock, old, started=NAMES, level=0, **settings):
-    async with unstarted_cluster(*NAMES, **settings) as nodes:
-        for name in old:
-            install(nodes[name], level)
-        for name in started:
-            nodes[name].launch()
-        for name in started:
-            await nodes[name].settled()
-        yield nodes
 
 
 def test_a_new_command_or_argument_needs_a_level():

@@ -4,22 +4,11 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
-from chronosdb.node.monitoring.prometheus import OTHER_TOPICS, TOPICS_MAX, page
+from chronosdb.node.monitoring.prometheus import OTHER_TOPICS, TOPICS_MAX
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.stored.records import SettleReason
-
-
-def samples(readings: list[Reading], name: str) -> dict[tuple[str, ...], float]:
-    """Return a metric's samples, keyed by label values in label name order."""
-    text = page(readings, []).decode()
-    return {
-        tuple(value for _, value in sorted(sample.labels.items())): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-        if sample.name == name
-    }
+from tests.node.monitoring.support import samples
 
 
 def reading(topic: str, *, published: int = 0, pending: int = 0, lag: int = 0) -> Reading:

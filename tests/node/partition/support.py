@@ -15,7 +15,8 @@ from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
-from tests.support.in_process import Broker
+from chronosdb.wire.errors import Overloaded
+from tests.support.in_process import START_MS, Broker
 from tests.support.memory_disk import MemoryDisk
 from tests.support.partition_log import FIRST, open_log
 from tests.support.raw_client import Delivery, RawClient, event
@@ -28,6 +29,9 @@ NODE: dict[str, Any] = {"segment_bytes": 16 * 1024, "idle_timeout_ms": 5000 * DA
 SHORT = {"dedup_window_ms": 2 * DAY_MS, "retention_ms": 3 * DAY_MS}
 HOW = pytest.mark.parametrize("how", ["restart", "crash", "views deleted"])
 WINDOW_MS = 10_000
+KB = 1024
+SMALL: dict[str, Any] = {"segment_bytes": 1_000_000, "disk_reserve_bytes": 300 * KB}
+FAR_MS = START_MS + 1000 * DAY_MS
 
 
 class BarePartition:
@@ -137,3 +141,26 @@ def saved_ids(node, *ids: str) -> list[str]:
     index = DedupIndex(store, lambda: pending)
     index.load(0)
     return [name for name in ids if index.last(name.encode()) is not None]
+
+
+async def fill_up(client: RawClient) -> None:
+    """Publish future events until the disk is full."""
+    try:
+        for i in range(1000):
+            await client.publish(event(f"fill{i}", START_MS + 3_600_000, b"x" * 20 * KB))
+    except Overloaded as error:
+        assert "no disk space" in str(error)  # noqa: PT017 - any iteration may raise
+        assert i
+    else:
+        pytest.fail("the disk never filled up")
+
+
+def state(node):
+    return node.node.mode.partition_manager.open_partitions()[0]._state
+
+
+async def reopen(node, how):
+    await (node.crash() if how == "crash" else node.stop())
+    if how == "views deleted":
+        node.views.discard()
+    await node.start()

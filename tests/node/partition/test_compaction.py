@@ -14,9 +14,8 @@ from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.replication.messages import Trust
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
-from tests.node.events.test_erasure import CANARY, finished, holders
-from tests.node.partition.support import DAY_MS, HOW, NODE
-from tests.node.partition.test_key_index import FAR_MS, reopen, state
+from tests.node.events.support import CANARY, finished, holders
+from tests.node.partition.support import DAY_MS, FAR_MS, HOW, NODE, reopen, state
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker

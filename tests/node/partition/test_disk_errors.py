@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 from contextlib import suppress
 from itertools import count
-from typing import Any
 
 import pytest
 import trio
@@ -13,11 +12,10 @@ import trio
 from chronosdb.raft import CreateTopic, MetadataFailedError
 from chronosdb.wal import LogCorrupt, LogFailed
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded, Timeout
-from tests.node.partition.support import restart
+from tests.node.partition.support import KB, SMALL, fill_up, restart
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 
-KB = 1024
 LOG = "/data/partitions/1-0/00000000000000000000.log"
 
 
@@ -92,21 +90,6 @@ async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(no
     await client.subscribe()
     await node.advance(START_MS + 10**6 - node.now_ms)
     assert len(await client.events(10)) == 10
-
-
-async def fill_up(client: RawClient) -> None:
-    """Publish future events until the disk is full."""
-    try:
-        for i in range(1000):
-            await client.publish(event(f"fill{i}", START_MS + 3_600_000, b"x" * 20 * KB))
-    except Overloaded as error:
-        assert "no disk space" in str(error)  # noqa: PT017 - any iteration may raise
-        assert i
-    else:
-        pytest.fail("the disk never filled up")
-
-
-SMALL: dict[str, Any] = {"segment_bytes": 1_000_000, "disk_reserve_bytes": 300 * KB}
 
 
 async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock):

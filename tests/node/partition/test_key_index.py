@@ -9,15 +9,10 @@ from chronosdb.client import Event
 from chronosdb.node.partition.reading import key_search
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.views import key_index
-from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT
+from tests.node.partition.support import DAY_MS, FAR_MS, HOW, NODE, SHORT, reopen, state
 from tests.support.in_process import START_MS, broker
 
-FAR_MS = START_MS + 1000 * DAY_MS
 ORDERS = ["offset", "published", "fired", "scheduled"]
-
-
-def state(node):
-    return node.node.mode.partition_manager.open_partitions()[0]._state
 
 
 def rows(node):
@@ -33,13 +28,6 @@ async def fill(db, count=2000, *, first=0, due_ms=FAR_MS, keys=100):
     ]
     for at in range(0, count, 50):
         await db.publish_many("t", events[at : at + 50])
-
-
-async def reopen(node, how):
-    await (node.crash() if how == "crash" else node.stop())
-    if how == "views deleted":
-        node.views.discard()
-    await node.start()
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import trio
 from chronosdb.client import RetentionWarning
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.stored.records import Kind
-from tests.node.health.test_problems import MIB, leave_free, problems
+from tests.node.health.support import MIB, leave_free, problems
 from tests.node.partition.support import (
     DAY_MS,
     HOUR_MS,

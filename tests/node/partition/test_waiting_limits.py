@@ -7,7 +7,7 @@ from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition.delivering import group
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter, DeadLetterQueue
 from chronosdb.wire import partition_for
-from tests.node.monitoring.test_metrics import samples
+from tests.node.monitoring.support import samples
 from tests.node.partition.support import restart_and_wait
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event

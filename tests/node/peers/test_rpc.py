@@ -17,7 +17,7 @@ from chronosdb.node.peers.discovery import PeerDiscovery
 from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.testing.random_source import Random
-from tests.node.peers.test_connections import Node
+from tests.node.peers.support import Node
 from tests.support.memory_network import MemoryHosts
 from tests.support.waiting import until
 

@@ -55,6 +55,17 @@ from tests.support.seeded_trio import schedule_by
 from tests.support.waiting import until
 
 FIRST: Final = PartitionId("t", 1, 0)
+SMALL: Final[dict[str, Any]] = {
+    "log_options": LogOptions(
+        segment_bytes=4096,
+        max_record_bytes=2048,
+        allocate_min_bytes=4096,
+        allocate_max_bytes=4096,
+        disk_reserve_bytes=0,
+    ),
+    "commit": CommitOptions(dedup_window_ms=1000, checkpoint_interval_ms=500, group_bytes=1024),
+    "retention": RetentionLimits(nbytes=8192),
+}
 
 
 class Lease:
@@ -381,3 +392,17 @@ async def world(
         finally:
             one.check()
         nursery.cancel_scope.cancel()
+
+
+async def fill(w: ReplicaCluster, prefix: str, count: int) -> None:
+    leader = await w.leader()
+    for n in range(count):
+        placed = await publish(leader, f"{prefix}{n}", payload=bytes(200))
+        assert isinstance(placed, Placement)
+        await trio.sleep(0.1)
+
+
+async def begin_group(partition: Partition, name: str) -> None:
+    reply = Future[ChronosError | None]()
+    partition.create_group(name, "earliest", reply.set)
+    assert await reply.get() is None

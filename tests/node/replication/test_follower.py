@@ -12,7 +12,6 @@ from trio.testing import MockClock
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.integrity.quarantine import awaiting_republish
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
@@ -29,9 +28,17 @@ from chronosdb.node.replication.messages import (
     Trust,
     decode,
 )
-from chronosdb.wal import LogFailed, LogOptions
+from chronosdb.wal import LogFailed
 from chronosdb.wire.errors import NotLeader
-from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
+from tests.node.replication.cluster import (
+    FIRST,
+    SMALL,
+    START_MS,
+    Host,
+    ReplicaCluster,
+    publish,
+    world,
+)
 from tests.support.waiting import until
 
 SECOND: Final = PartitionId("t", 1, 1)
@@ -177,19 +184,6 @@ async def test_a_follower_with_a_full_disk_lags_and_then_catches_up(three) -> No
     assert status.lag["b"] > 0
     three["b"].disk.capacity = 1 << 40
     await three.settled()
-
-
-SMALL: Final[dict[str, Any]] = {
-    "log_options": LogOptions(
-        segment_bytes=4096,
-        max_record_bytes=2048,
-        allocate_min_bytes=4096,
-        allocate_max_bytes=4096,
-        disk_reserve_bytes=0,
-    ),
-    "commit": CommitOptions(dedup_window_ms=1000, checkpoint_interval_ms=500, group_bytes=1024),
-    "retention": RetentionLimits(nbytes=8192),
-}
 
 
 async def _fill(w: ReplicaCluster, count: int) -> None:

@@ -6,9 +6,7 @@ import trio
 from chronosdb.node.partition.writing import checkpointer
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
-from tests.node.replication.cluster import FIRST, START_MS, publish, world
-from tests.node.replication.test_follower import SMALL
-from tests.node.replication.test_full_disk import fill
+from tests.node.replication.cluster import FIRST, SMALL, START_MS, fill, publish, world
 
 
 @pytest.mark.parametrize("interval_ms", [500, 3_600_000])

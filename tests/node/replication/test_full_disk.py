@@ -8,21 +8,18 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire.errors import ChronosError
-from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
-from tests.node.replication.test_follower import SMALL
+from tests.node.replication.cluster import (
+    FIRST,
+    SMALL,
+    START_MS,
+    fill,
+    publish,
+    world,
+)
 from tests.support.waiting import until
-
-
-async def fill(w: ReplicaCluster, prefix: str, count: int) -> None:
-    leader = await w.leader()
-    for n in range(count):
-        placed = await publish(leader, f"{prefix}{n}", payload=bytes(200))
-        assert isinstance(placed, Placement)
-        await trio.sleep(0.1)
 
 
 def _exhaust(disk):

@@ -14,12 +14,17 @@ from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RetryPolicy
-from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
-from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
-from tests.node.replication.test_follower import SMALL
+from tests.node.replication.cluster import (
+    FIRST,
+    SMALL,
+    START_MS,
+    ReplicaCluster,
+    begin_group,
+    publish,
+    world,
+)
 
 
 class _Member(Member):
@@ -41,12 +46,6 @@ class _Member(Member):
         positions = message.positions.cast("q").tolist()
         assert len(positions) == count
         self.positions += positions
-
-
-async def begin_group(partition: Partition, name: str) -> None:
-    reply = Future[ChronosError | None]()
-    partition.create_group(name, "earliest", reply.set)
-    assert await reply.get() is None
 
 
 async def _lead_with_a_longer_log(w: ReplicaCluster) -> Partition:

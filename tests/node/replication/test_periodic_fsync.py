@@ -12,9 +12,15 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.sched import RetryPolicy
-from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
-from tests.node.replication.test_follower import SMALL
-from tests.node.replication.test_older_logs import begin_group
+from tests.node.replication.cluster import (
+    FIRST,
+    SMALL,
+    START_MS,
+    ReplicaCluster,
+    begin_group,
+    publish,
+    world,
+)
 
 
 async def _only_b_comes_back(w: ReplicaCluster) -> None:

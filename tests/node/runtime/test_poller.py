@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.runtime.streams import TcpStream
-from tests.node.runtime.test_streams import connection
+from tests.node.runtime.support import connection
 
 
 class Collector:

@@ -4,33 +4,16 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 import pytest
 import trio
 import trio.testing
 
-from chronosdb.node.runtime.environment import TcpNetwork, bound_address
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.environment import TcpNetwork
+from tests.node.runtime.support import connection
 
 #: Larger than the socket buffers.
 _LARGE = b"0123456789abcdef" * 1024 * 1024
-
-
-@asynccontextmanager
-async def connection() -> AsyncIterator[tuple[Stream, trio.abc.HalfCloseableStream]]:
-    """Yield the server and client ends of a TCP connection."""
-    network = TcpNetwork()
-    [listener] = await network.listen("127.0.0.1", 0)
-    host, _, port = bound_address(listener, "").rpartition(":")
-    with trio.fail_after(10):
-        async with (
-            listener,
-            await network.open_stream(host, int(port)) as client,
-            await listener.accept() as served,
-        ):
-            yield served, client
 
 
 async def _read(stream: trio.abc.ReceiveStream, nbytes: int) -> bytes:

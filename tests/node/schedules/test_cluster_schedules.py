@@ -17,26 +17,11 @@ from chronosdb.raft import AdvanceSchedules, ClusterView, Command, PutSchedule, 
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotFound, Overloaded, Timeout
-from tests.support.cluster_consumer import ClusterConsumer, attached
-from tests.support.in_cluster import Cluster, Node, cluster
-from tests.support.raw_client import Delivery, RawClient, event
-from tests.support.schedule_owner import SECOND_MS, occurrence, spec
-
-PARTITIONS = 4
-
-
-async def followers(nodes: Cluster) -> list[Node]:
-    raft_leader = await nodes.raft_leader()
-    return [node for node in nodes.running if node is not raft_leader]
-
-
-async def begun(nodes: Cluster) -> ClusterConsumer:
-    """Create a once-a-second schedule through a Raft follower, and return a consumer."""
-    await nodes.topic(partitions=PARTITIONS)
-    client = await (await followers(nodes))[0].connect()
-    await client.call(m.PutSchedule, "s", spec(every_ms=SECOND_MS), False)
-    await client.close()
-    return await attached(nodes, "a", mode="shared")
+from tests.node.schedules.support import PARTITIONS, assert_all_once, begun, followers
+from tests.support.cluster_consumer import attached
+from tests.support.in_cluster import Node, cluster
+from tests.support.raw_client import RawClient, event
+from tests.support.schedule_owner import SECOND_MS, spec
 
 
 async def set_paused(client: RawClient, *, paused: bool) -> None:
@@ -59,16 +44,6 @@ def _fail_progress_commits(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         return await change(command)
 
     monkeypatch.setattr(node.mode.metadata, "change", failing)
-
-
-def occurrences(got: list[Delivery]) -> list[int]:
-    return sorted(occurrence(delivery) for delivery in got)
-
-
-def assert_all_once(got: list[Delivery]) -> None:
-    """Assert that every second from the first to the last occurs exactly once."""
-    found = occurrences(got)
-    assert found == list(range(found[0], found[-1] + 1, SECOND_MS))
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from chronosdb.client import Conflict, InvalidArgument, NotFound
 from chronosdb.node.schedules.schedule import encode_spec
 from chronosdb.wire import messages as m
-from tests.node.schedules.test_cluster_schedules import PARTITIONS
+from tests.node.schedules.support import PARTITIONS
 from tests.support.in_process import START_MS, broker
 from tests.support.schedule_owner import spec
 

@@ -10,8 +10,8 @@ from chronosdb.node.partition.erasing import copies
 from chronosdb.raft import FeatureLevel
 from tests.crash.cleaning_script import CleaningScript
 from tests.node.backup.support import source
-from tests.node.metadata.test_feature_level import NAMES, mixed, roll
 from tests.node.splitting.support import KEYS, drain, home
+from tests.support.feature_levels import NAMES, mixed, roll
 from tests.support.in_process import broker
 from tests.support.searching import searchable
 from tests.support.soak import soak

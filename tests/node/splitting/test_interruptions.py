@@ -9,8 +9,8 @@ import trio
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument
 from chronosdb.node.splitting.copier import Copier
-from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.splitting.support import KEYS, drain, fill, folders
+from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker

@@ -5,8 +5,8 @@ from itertools import count
 import trio
 
 from chronosdb.client import Event, RestoreResult
-from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.splitting.support import KEYS, drain, fill, home
+from tests.support.feature_levels import NAMES, mixed
 from tests.support.in_process import broker
 from tests.support.searching import searchable
 

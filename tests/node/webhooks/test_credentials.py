@@ -10,7 +10,7 @@ from chronosdb.client import Conflict, InvalidArgument
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.wire import messages as m
 from tests.node.backup.support import Vault, files
-from tests.node.metadata.test_feature_level import install
+from tests.support.feature_levels import install
 from tests.support.http_api import Api
 from tests.support.in_process import broker
 from tests.support.secured import ADMIN_TOKEN, require_login

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
 import socket
 from collections.abc import AsyncIterator
@@ -17,47 +16,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from bench.host import free_ports
 from chronosdb.client import Client, Conflict, Event, connect
-from tests.process.harness import NodeProcess, free_port, http_get, now_ms
-from tests.support.waiting import until
+from tests.process.harness import Workers, http_get, now_ms
 
 TOPIC = "orders"
 PARTITIONS = 8
 NAMES = ["worker-1", "worker-2"]
-
-
-class Workers(NodeProcess):
-    """A supervisor process, with helpers for observing its workers."""
-
-    def __init__(self, home: Path) -> None:
-        self.peers = f"127.0.0.1:{free_ports(3)[0]}"
-        self.http = f"127.0.0.1:{free_port()}"
-        super().__init__(home / "data", home / "node.log")
-        self.ask_for(2)
-
-    def ask_for(self, workers: int) -> None:
-        """Set the number of workers for the next start."""
-        places = ("--workers-port", "0", "--peer-listen", self.peers, "--http", self.http)
-        self.options = ("--workers", str(workers), *places)
-
-    def pids(self) -> dict[str, int]:
-        """Return the process ids of this data directory's workers, by name."""
-        found = {}
-        for path in Path("/proc").glob("[0-9]*/cmdline"):
-            with suppress(OSError):
-                match = re.search(f"--data-dir={self.data_dir}/([^\0]+)\0", path.read_text())
-                if match:
-                    found[match[1]] = int(path.parent.name)
-        return found
-
-    async def gone(self) -> None:
-        """Wait until no worker is left."""
-        await until(lambda: not self.pids(), 5, every_s=0.01)
-
-    async def until_ready(self, *, no: bool = False) -> None:
-        """Wait until all workers serve, or until one of them does not."""
-        with trio.fail_after(30):
-            while (await http_get(self.http, "/ready"))[0] != (503 if no else 200):  # noqa: ASYNC110
-                await trio.sleep(0.005)
 
 
 @pytest.fixture

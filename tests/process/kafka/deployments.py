@@ -3,9 +3,8 @@
 from contextlib import asynccontextmanager
 
 from bench.host import free_ports
-from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
-from tests.process.harness import free_port
+from tests.process.harness import Workers, free_port
 
 
 class KafkaCluster(Cluster):

@@ -13,7 +13,7 @@ import trio
 
 from bench.host import free_ports
 from chronosdb.client import Event, connect
-from tests.node.workers.test_processes import Workers
+from tests.process.harness import Workers
 from tests.process.kafka.deployments import KafkaCluster
 
 pytestmark = pytest.mark.soak

@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import sync
-from tests.node.workers.test_processes import Workers
-from tests.process.harness import free_port
+from tests.process.harness import Workers, free_port
 from tests.support.pki import Pki
 
 CODECS = ("gzip", "snappy", "lz4", "zstd")

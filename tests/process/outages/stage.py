@@ -17,9 +17,9 @@ import trio
 from chronosdb.client import Client, connect
 from tests.process.cluster_nodes import FOUNDERS, Cluster, ClusterNode
 from tests.process.harness import free_port, now_ms
+from tests.process.loopback_receiver import LoopbackReceiver
 from tests.process.outages.proxies import Proxy
 from tests.process.proxy_process import CableProcess
-from tests.process.test_webhooks import LoopbackReceiver
 from tests.process.typescript.toolchain import build
 from tests.support.pki import Pki
 from tests.support.webhooks import Call

@@ -7,8 +7,7 @@ import shutil
 import pytest
 
 from chronosdb.client import connect
-from tests.process.test_http_api import client, get_until, serving
-from tests.process.test_http_clients import block
+from tests.process.http_support import block, client, get_until, serving
 from tests.process.typescript.api_types import PACKAGE, TYPES, generate
 from tests.process.typescript.toolchain import MODULES, TSC, build, needs_node, tool
 from tests.support.pki import Pki

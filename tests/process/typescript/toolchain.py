@@ -5,7 +5,7 @@ import shutil
 
 import trio
 
-from tests.process.test_http_clients import needs, run
+from tests.process.http_support import needs, run
 from tests.process.typescript.api_types import PACKAGE
 
 MODULES = PACKAGE / "node_modules"

@@ -15,7 +15,7 @@ from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
-from tests.node.api.test_authorization import BATCH, REQUESTS, SPEC, SUBSCRIPTION
+from tests.node.api.request_table import BATCH, REQUESTS, SPEC, SUBSCRIPTION
 from tests.support.in_process import topic_broker
 from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_cluster
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from chronosdb.client import AuthError, Overloaded
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.schedules.leadership import GRACE_S
-from tests.node.api.test_authorization import SPEC
+from tests.node.api.request_table import SPEC
 from tests.support.secured import ADMIN_TOKEN, secured_broker, secured_cluster, token_of
 
 OWN = replace(SPEC, topic="t")

@@ -4,24 +4,11 @@ import pytest
 import trio
 
 from chronosdb.node.frontends.http import call
+from tests.node.frontends.http.support import LETTERS, G, lag, pull, settle
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
 
-G = "/topics/t/groups/g"
-LETTERS = "/topics/t/dead-letters"
 ANN = {"host": "ann", "pid": 1}
 BOB = {"host": "bob", "pid": 2}
-
-
-async def pull(api, **options):
-    return (await api.post(G + "/pull", **options))["events"]
-
-
-async def settle(api, verb, events, status=204, **options):
-    return await api.post(f"{G}/{verb}", status, receipts=[e["receipt"] for e in events], **options)
-
-
-async def lag(api):
-    return (await api.get("/topics/t/groups"))["groups"][0]["lag"]
 
 
 @everywhere

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from tests.node.frontends.http.test_consuming import LETTERS, G, lag, pull, settle
+from tests.node.frontends.http.support import LETTERS, G, lag, pull, settle
 from tests.support.http_api import everywhere, ids, publish
 
 ANN = {"host": "ann", "pid": 1, "member": "a", "cooperative": True}

@@ -5,8 +5,7 @@ import trio
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.node.backup.support import source
-from tests.node.partition.support import HOW
-from tests.node.partition.test_key_index import reopen
+from tests.node.partition.support import HOW, reopen
 from tests.support.kafka import LISTEN, RawKafka, kafka_broker, record
 from tests.support.kafka_member import Member
 

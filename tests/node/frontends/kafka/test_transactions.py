@@ -13,11 +13,10 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.writing import producers
 from tests.node.backup.support import source
-from tests.node.events.test_erasure import CANARY, finished, holders
-from tests.node.metadata.test_feature_level import NAMES, mixed
-from tests.node.partition.support import HOW
-from tests.node.partition.test_key_index import reopen
+from tests.node.events.support import CANARY, finished, holders
+from tests.node.partition.support import HOW, reopen
 from tests.node.transactions.support import letters, partition_of, stored
+from tests.support.feature_levels import NAMES, mixed
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.kafka import LISTEN, RawKafka, kafka_broker, record, records_in
 from tests.support.kafka_member import Member, coordinator, stable_pair
