@@ -1,13 +1,23 @@
-"""Layout rules for the `chronosdb` namespace package."""
+"""Layout rules for the `chronosdb` namespace package and for the tests."""
 
 from __future__ import annotations
 
 import ast
+import re
+from collections.abc import Iterator
 from importlib import import_module
 
 import pytest
 
-from tests.tidy.repository import PACKAGES, ROOT, SOURCE_FOLDERS, SOURCES, read
+from tests.tidy.repository import (
+    PACKAGES,
+    ROOT,
+    SOURCE_FOLDERS,
+    SOURCES,
+    python_files,
+    read,
+    statements,
+)
 
 
 @pytest.mark.parametrize("folder", SOURCE_FOLDERS)
@@ -46,3 +56,25 @@ def test_every_module_has_a_docstring() -> None:
 @pytest.mark.parametrize("folder", SOURCE_FOLDERS)
 def test_each_source_folder_has_a_readme(folder: str) -> None:
     assert (ROOT / folder / "README.md").read_text().startswith("# ")
+
+
+def test_nothing_imports_from_a_test_file() -> None:
+    """What tests share belongs in tests/support, or in a plain module beside them."""
+    found = [
+        (path, name)
+        for path in python_files("tests", "bench")
+        for name in imported_names(path)
+        if re.match(r"(tests|\.)[\w.]*\.test_", name)
+    ]
+    # This module runs those tests again, on a real process.
+    assert found == [("tests/process/specification.py", "tests.spec.test_programs.*")]
+
+
+def imported_names(path: str) -> Iterator[str]:
+    """Yield the dotted name of everything that a file imports. Relative ones begin with a dot."""
+    for node in statements(ast.parse(read(path))):
+        if isinstance(node, ast.Import):
+            yield from (one.name for one in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            module = "." * 2 * node.level + (node.module or "")
+            yield from (f"{module}.{one.name}" for one in node.names)
