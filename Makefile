@@ -10,7 +10,8 @@ INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check
 NEIGHBOURS := $(VENV)/celery-neighbours
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql
-PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
+# `make test FREEZE=7` looks for races: see tests/README.md.
+PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal $(if $(FREEZE),--freeze=$(FREEZE))
 
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE

@@ -14,6 +14,13 @@ from trio.testing import MockClock
 from chronosdb.node.runtime import gc_tuning
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.threads import InlineThreads
+from tests.freezes.plugin import Freezes
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--freeze", type=int, metavar="SEED", help="freeze this run's processes at random"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -30,6 +37,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # Some CI runners start their jobs with SIGINT ignored.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     gc_tuning.collect_rarely()
+    seed = config.getoption("--freeze")
+    if seed is not None and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Freezes(seed))
 
 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
