@@ -67,6 +67,10 @@ class InlineThreads(Threads):
             report_now(write, done)
 
     @override
+    def loop_cpu_s(self) -> float:
+        return 0.0
+
+    @override
     def can_start_sync(self) -> bool:
         return self.has_async_fsync and not self._held and self.delay_s is _no_delay
 

@@ -1,6 +1,7 @@
 """What partitions share in the commit loop: fsyncs, commits and turns."""
 
 from array import array
+from itertools import count
 
 import pytest
 import trio
@@ -284,7 +285,18 @@ async def test_a_failed_commit_releases_its_logs(clock):
         assert not lock.is_held
 
 
-async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock, monkeypatch):
+@pytest.mark.parametrize(
+    ("work_s", "fsyncs_s", "expected"),
+    [
+        (0.001, (0, 0.002, 0.002, 0), [20, 8, 0, 19]),
+        (0.003, (0.002, 0.002), [20, 20]),
+        (0.02, (0.01, 0.01), [8, 0]),
+    ],
+)
+async def test_the_event_loop_blocks_for_commits_unless_the_disk_is_the_bottleneck(
+    clock, monkeypatch, work_s, fsyncs_s, expected
+):
+    cpu_s = count(step=work_s)
     blocked = []
 
     def start_commit(_, write, done, *, block):
@@ -292,6 +304,7 @@ async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock
         done(write())
 
     monkeypatch.setattr(InlineThreads, "start_commit", start_commit)
+    monkeypatch.setattr(InlineThreads, "loop_cpu_s", lambda _: next(cpu_s))
     async with topic_broker(clock) as (node, client):
 
         async def blocked_of_20(fsync_s):
@@ -302,4 +315,4 @@ async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock
             return sum(blocked)
 
         await blocked_of_20(0)
-        assert [await blocked_of_20(s) for s in (0, 0.002, 0.002, 0)] == [20, 8, 0, 19]
+        assert [await blocked_of_20(s) for s in fsyncs_s] == expected

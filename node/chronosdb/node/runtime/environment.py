@@ -61,6 +61,10 @@ class Threads(Protocol):
         """
         ...
 
+    def loop_cpu_s(self) -> float:
+        """Return the CPU time that the event loop's thread has used."""
+        ...
+
     def can_start_sync(self) -> bool:
         """Tell whether a file can be synced without a thread."""
         ...

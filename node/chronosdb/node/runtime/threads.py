@@ -15,6 +15,7 @@ import queue
 import select
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -38,8 +39,8 @@ _THREADS: Final = 40
 _READ_MS: Final = 20
 #: How long the event loop blocks for a read that a task awaits.
 _AWAITED_READ_MS: Final = 5
-#: How long the event loop blocks for a commit that is expected to be quick.
-_COMMIT_MS: Final = 5
+#: The longest time for which the event loop blocks for a commit.
+COMMIT_BLOCK_MS: Final = 5
 #: How long the event loop pauses after starting a slow commit, so that the thread can reach its
 #: fsync. Beside a busy event loop, the thread would wait one switch interval for the GIL before its
 #: write, and another after it.
@@ -112,7 +113,7 @@ class WorkerThreads:
         self._commit = call, done
         self._committer.start(call)
         if block:
-            self._report(_COMMIT_MS)
+            self._report(COMMIT_BLOCK_MS)
         else:
             select.select((), (), (), _HEAD_START_S)  # `time.sleep` fails under libfaketime.
 
@@ -124,6 +125,10 @@ class WorkerThreads:
             self._commit = None
             done(call.error)
         return True
+
+    def loop_cpu_s(self) -> float:
+        """Return the CPU time that the event loop's thread has used."""
+        return time.thread_time()
 
     def can_start_sync(self) -> bool:
         """Tell whether the kernel syncs files asynchronously."""

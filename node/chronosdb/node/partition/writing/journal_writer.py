@@ -17,6 +17,7 @@ from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.threads import COMMIT_BLOCK_MS
 from chronosdb.wal import Journal
 
 #: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.
@@ -25,9 +26,7 @@ _TRUST_S: Final = 0.25
 #: If a write still blocks the event loop for `_STALL_S`, the thread makes all for `_DISTRUST_S`.
 _STALL_S: Final = 0.1
 _DISTRUST_S: Final = 60.0
-#: Blocking for a thread's quick commit is cheaper than competing with the thread for the GIL. The
-#: event loop therefore blocks, unless the last `_SLOW_COMMITS` commits each took `_QUICK_S` or
-#: more.
+#: The disk counts as slow once `_SLOW_COMMITS` commits in a row have each taken `_QUICK_S` or more.
 _QUICK_S: Final = 0.001
 _SLOW_COMMITS: Final = 8
 
@@ -64,6 +63,8 @@ class JournalWriter:
         self._began_s = self._took_s = 0.0
         #: How many commits in a row were not quick.
         self._slow_commits = 0
+        #: The event loop's CPU time when the last commit after a slow one began.
+        self._cpu_s = 0.0
         self._distrusted_until_s = self._synced_s = -inf
 
     def begin(self, journal: Journal) -> None:
@@ -82,7 +83,7 @@ class JournalWriter:
             journal.commit()
             self._took_s = self._watch.now_s() - began_s
 
-        self._threads.start_commit(_write, self._ended, block=self._slow_commits < _SLOW_COMMITS)
+        self._threads.start_commit(_write, self._ended, block=self._should_block())
         self.phase = IN_THREAD
 
     def end(self, journal: Journal) -> None:
@@ -105,6 +106,20 @@ class JournalWriter:
         with trio.CancelScope(shield=True):
             while self.phase is IN_THREAD and not self.has_ended:
                 await self._wake.wait()
+
+    def _should_block(self) -> bool:
+        """Decide whether the event loop waits for the commit that a thread is about to make.
+
+        A loop that goes on wakes for each request and timer, and competes with the thread for the
+        GIL. That costs a fifth more CPU time, and saves time only if the disk is the bottleneck:
+        if it is slow, and takes longer for a commit than the loop has worked since the last one.
+        """
+        if not self._slow_commits:
+            return True
+        cpu_s = self._threads.loop_cpu_s()
+        worked_s = min(cpu_s - self._cpu_s, COMMIT_BLOCK_MS / 1000)
+        self._cpu_s = cpu_s
+        return self._slow_commits < _SLOW_COMMITS or self._took_s < worked_s
 
     def _begin_in_kernel(self, journal: Journal) -> bool:
         """Write the commit on the event loop, and have the kernel sync it.
