@@ -103,7 +103,6 @@ def test_a_failing_case_stops_after_two_tries_and_others_continue(lab: Lab) -> N
     assert found.failed()
 
 
-@pytest.mark.slow
 def test_a_silent_redis_fails_a_revocation_case(lab: Lab) -> None:
     pytest.importorskip("redis")
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -31,7 +31,6 @@ def test_case_names_are_unique_within_a_piece() -> None:
         assert len(set(names)) == len(names)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     path = tmp_path / "found.json"

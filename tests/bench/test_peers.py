@@ -115,7 +115,6 @@ def test_chronosdb_is_the_baseline_of_every_workload(monkeypatch: pytest.MonkeyP
     assert all(piece.baseline == piece.cases[0].name == "ChronosDB" for piece in built)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_a_bare_connection_publishes_to_a_real_node():
     with Lab() as lab, lab.node() as node:

@@ -17,7 +17,6 @@ pinned = pytest.mark.skipif(
 
 
 @pinned
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_a_hot_path_stays_within_its_budget(name: str) -> None:

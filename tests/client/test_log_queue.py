@@ -59,7 +59,6 @@ def test_other_lines_do_not_displace_audit_records(stalled):
     assert {f"change {number}" for number in range(0, 2000, 100)} <= set(read())
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 def test_a_node_with_a_bad_setting_exits_although_nobody_reads_why():
     out, into = full_pipe()

@@ -21,7 +21,6 @@ def events(count: int) -> list[Event]:
     return [Event(payload=b"x" * 100, message_id=f"e{i}") for i in range(count)]
 
 
-@pytest.mark.slow
 async def test_large_publish_survives_a_leader_crash(clock: MockClock) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(columns, "FRAME_EVENTS", 20)
@@ -38,7 +37,6 @@ async def test_large_publish_survives_a_leader_crash(clock: MockClock) -> None:
             assert sorted(stored) == sorted(r.message_id for r in results)
 
 
-@pytest.mark.slow
 async def test_consumer_survives_a_leader_crash(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db):
         await db.publish_many("t", events(100))
@@ -59,7 +57,6 @@ async def test_consumer_survives_a_leader_crash(clock: MockClock) -> None:
         assert sum(partition.lag for partition in group.partitions) == 0
 
 
-@pytest.mark.slow
 async def test_leadership_transfer_causes_no_redelivery(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         for round_ in range(2):

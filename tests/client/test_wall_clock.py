@@ -77,7 +77,6 @@ def test_a_correction_is_measured_again_and_reported_once(caplog):
     assert len(caplog.messages) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("own_clock", [False, True])
 def test_a_delay_counts_from_the_nodes_time(monkeypatch, caplog, own_clock):
     behind = SimpleNamespace(

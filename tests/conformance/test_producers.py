@@ -8,8 +8,6 @@ from chronosdb.wire import partition_for
 from tests.conformance.proxy import FAULTS
 from tests.conformance.scene import until
 
-pytestmark = pytest.mark.slow
-
 STEPS = [{"id": name, "key": "k", "replace": name == "b"} for name in "abc"]
 
 

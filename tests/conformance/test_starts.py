@@ -10,7 +10,6 @@ from tests.conformance.conftest import CLIENTS
 from tests.conformance.scene import until
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.soak,
     pytest.mark.parametrize("client", [*CLIENTS, "django"], indirect=True, scope="session"),
 ]

@@ -6,8 +6,6 @@ import trio
 from tests.conformance.proxy import FAULTS
 from tests.conformance.scene import until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(("then", "calls"), [("fail", 3), ("reject", 1)])
 async def test_a_failing_event_becomes_a_dead_letter(scene, then, calls):

@@ -16,7 +16,7 @@ from tests.support.waiting import blocking_until as until
 
 NEIGHBOURS = Path(sys.prefix, "celery-neighbours")
 needs_neighbours = pytest.mark.skipif(not NEIGHBOURS.exists(), reason="`make soak` installs them")
-pytestmark = [pytest.mark.slow, pytest.mark.soak]
+pytestmark = pytest.mark.soak
 
 RUNS = Counter(
     [

@@ -25,8 +25,6 @@ from chronosdb.contrib.celery.occurrences import ask, following, upcoming
 from tests.contrib.celery_support import Site, close_clients
 from tests.support.waiting import blocking_until as until
 
-pytestmark = pytest.mark.slow
-
 HOUR_MS = 3_600_000
 
 

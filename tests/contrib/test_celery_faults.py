@@ -23,7 +23,7 @@ from tests.contrib.celery_scenarios import ACKS, FAULTS, agreed, nodes_for, play
 from tests.contrib.celery_support import Site
 from tests.support.waiting import blocking_until as until
 
-pytestmark = [pytest.mark.slow, pytest.mark.soak]
+pytestmark = pytest.mark.soak
 
 #: RabbitMQ's revocations live only in workers, so they end with the last one.
 _FORGOTTEN = {f"{ack} {name}" for ack in ACKS for name in ("revoked", "revoked-step")}

@@ -23,8 +23,6 @@ from tests.process.harness import free_port
 from tests.support.soak import soak_after
 from tests.support.waiting import blocking_until as until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def db(server):

@@ -23,7 +23,6 @@ from tests.contrib.celery_support import Site
 from tests.support.waiting import blocking_until as until
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.soak,
     pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server"),
     pytest.mark.skipif(

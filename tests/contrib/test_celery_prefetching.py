@@ -13,7 +13,7 @@ from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import read
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

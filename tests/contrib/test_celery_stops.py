@@ -8,7 +8,7 @@ from tests.contrib.celery_support import Site, close_clients
 from tests.support.soak import soak
 from tests.support.waiting import blocking_until as until
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

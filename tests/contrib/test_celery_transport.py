@@ -22,8 +22,6 @@ from tests.process.harness import free_port
 from tests.support.soak import soak
 from tests.support.waiting import blocking_until as until
 
-pytestmark = pytest.mark.slow
-
 JOBS = Queue("jobs")
 TOMORROW = (dt.datetime.now(dt.UTC) + dt.timedelta(days=1)).isoformat()
 

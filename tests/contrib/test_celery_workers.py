@@ -34,8 +34,6 @@ from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import read
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module", autouse=True)
 def _clients(server):

@@ -159,7 +159,6 @@ def redis_url(tmp_path):
         yield url
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.long)])
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body.__name__)
 def test_a_handler_leaves_what_a_plain_task_leaves(server, request, body, loop):

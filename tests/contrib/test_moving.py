@@ -27,7 +27,7 @@ from tests.support.waiting import blocking_until as until
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 GUIDE = read("docs/moving.md")
 SAVE, MOVE_IN, CHECK_REDIS, CHECK_RABBITMQ, MOVE_OUT, CHECK_CHRONOSDB, IMPORT = (

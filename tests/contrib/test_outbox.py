@@ -28,8 +28,6 @@ from tests.process.programs import Program
 from tests.support.soak import soak
 from tests.support.waiting import blocking_until as until
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def db(server, name):

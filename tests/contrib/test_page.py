@@ -17,8 +17,6 @@ from tests.support.waiting import until
 from tests.tidy.doc_runner import ADDRESS, Step, steps
 from tests.tidy.repository import read
 
-pytestmark = pytest.mark.slow
-
 _AGE = re.compile(r"[\d.]+ s$", re.MULTILINE)
 
 _SDK = """

@@ -21,7 +21,6 @@ def operation(row):
     return row.partition(":")[0]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="the meter reads /proc")
 @pytest.mark.parametrize("shape", SHAPES)

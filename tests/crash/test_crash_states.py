@@ -28,7 +28,6 @@ def tallies() -> dict[int, Tally]:
     return {number: run_script(number) for number in (2, 3, 4)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [2, 3], ids=["log", "journal"])
 def test_no_crash_state_of_one_script_violates_a_guarantee(number: int) -> None:
     tally = run_script(number)
@@ -176,7 +175,6 @@ def removed_before_the_watermark(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Watermarks, "sync", nothing)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "number", "says"),
     [

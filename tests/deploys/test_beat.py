@@ -20,8 +20,6 @@ from chronosdb.contrib.celery import Scheduler
 from tests.contrib.celery_support import close_clients
 from tests.deploys.sequences import NAMES, QUEUES, deploys, seeds
 
-pytestmark = pytest.mark.slow
-
 _ORDINARY_TIME = dt.datetime(2090, 6, 1, 0, 5, tzinfo=dt.UTC)
 
 

@@ -13,7 +13,6 @@ from tests.contrib.django_site import FRAMEWORK, backend, set_up_django
 from tests.deploys.sequences import QUEUES, deploys, seeds
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::chronosdb.client.ScheduleWarning"),
 ]
 

@@ -78,7 +78,6 @@ DECODE = codec.decode
 SELECT = EventBatch.select
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "place", "attribute", "bug"),
     [

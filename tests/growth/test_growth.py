@@ -6,7 +6,6 @@ from tests.growth.measuring import GROWTH_MAX, growth
 from tests.growth.table import ROWS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "share", [pytest.param(10, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.soak)]
 )

@@ -34,7 +34,6 @@ def test_busy_workers_keep_the_rules(seed):
     assert new_faults(generate("busy", seed)) == []
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, soak(2)])
 def test_a_cluster_keeps_the_rules(seed):
@@ -120,7 +119,6 @@ def check_real(program, folder):
 
 
 @needs_node
-@pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize(("queue", "machines"), [("celery", (2, 1, 1)), ("django", (2,))])
 def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machines, tmp_path):
@@ -136,7 +134,6 @@ def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machine
 
 
 @needs_node
-@pytest.mark.slow
 @pytest.mark.soak
 def test_real_consumers_are_stopped_after_a_split(tmp_path):
     groups = [
@@ -154,7 +151,6 @@ def test_real_consumers_are_stopped_after_a_split(tmp_path):
 
 
 @needs_redis
-@pytest.mark.slow
 @pytest.mark.soak
 def test_celery_loses_and_repeats_no_more_tasks_than_on_redis(tmp_path):
     group = Group("celery", "shared", (Consumer("celery", {"concurrency": 2, **LONG_TASKS}),))

@@ -10,7 +10,6 @@ from tests.process.faults_machine import FakeClock, SyncDelay
 from tests.process.harness import TOPIC, client
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(bool(SyncDelay.missing()), reason="needs cc"),
 ]
 WARNING = "asynchronous fsync is unavailable"

@@ -27,7 +27,6 @@ def free_pair() -> int:
             return port
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_three_nodes_lose_nothing_when_one_is_killed(tmp_path: Path) -> None:
     """Every acknowledged event is stored once and consumed, and the node rejoins the ISR."""

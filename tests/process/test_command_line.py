@@ -15,7 +15,6 @@ from tests.process.conftest import StartNode
 from tests.process.harness import chronos, client, free_port
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: Path) -> None:
     """Create a topic, publish from each input, consume, get an event and inspect the log."""
@@ -63,7 +62,6 @@ async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: P
     assert {"epoch", "publish", "fire", "group", "settle"} <= kinds
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> None:
     """Covers a time without a zone, an unknown topic, a missing event and an unreachable node."""
@@ -86,7 +84,6 @@ async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> No
         assert answer.out == ""
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode) -> None:
     """The command exits with 130 and says how to resume. Lines already read are published."""

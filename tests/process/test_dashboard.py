@@ -26,7 +26,6 @@ HOUR_MS = 3_600_000
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
 
 pytestmark = [
-    pytest.mark.slow,
     pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed: apt-get install chromium"),
 ]
 

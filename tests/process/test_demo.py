@@ -33,7 +33,6 @@ def left_behind(directory: Path) -> list[Path]:
     return list(directory.glob("chronos-demo-*"))
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_the_demo_shows_a_shop_and_leads_its_report_with_the_verdict() -> None:
     ended = await chronos("demo", "--seconds", "3", "--limit", "300")
@@ -48,7 +47,6 @@ async def test_the_demo_shows_a_shop_and_leads_its_report_with_the_verdict() -> 
     assert lateness.startswith("While the node was up")
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_the_demo_reports_no_violations(log: Path) -> None:
     """Every event is published, fired, delivered and acked once despite a kill -9."""
@@ -62,7 +60,6 @@ async def test_the_demo_reports_no_violations(log: Path) -> None:
     assert report["figures"]["lost"] == report["figures"]["early"] == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.soak
 async def test_a_stopped_demo_removes_its_node_and_directory(

@@ -174,7 +174,6 @@ def test_the_unit_is_hardened():
     subprocess.run(words, check=True)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_a_node_reports_its_state_to_systemd(tmp_path):
     name = f"chronos-notify-{os.getpid()}"

@@ -21,7 +21,6 @@ async def publish_until_refused(db: Client, tally: Ledger, size: int) -> None:
         await publish(db, tally, events(size, now_ms() + 500, f"batch-{n}"))
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path: Path) -> None:
     """Events still fire and can be acked, and publishing resumes once space is freed."""
@@ -55,7 +54,6 @@ async def test_a_full_disk_stops_publishers_only(start_node: StartNode, tmp_path
         assert tally.after_ack == 0
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     """The node exits with 1, and every publish that it acknowledged survives."""

@@ -14,7 +14,6 @@ from tests.tidy.doc_runner import normalized, steps
 from tests.tidy.repository import read
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.skipif(sys.platform != "linux", reason="needs all of 127.0.0.0/8 on the loopback")
 def test_a_topic_grows_from_one_process_to_three_machines(tmp_path):

@@ -22,7 +22,6 @@ from tests.support.pki import Pki
 GROUP = "/topics/orders/groups/billing"
 #: The default of a cluster's machine. A standalone node relays each request.
 DIRECT = ("--workers-http", "direct")
-pytestmark = pytest.mark.slow
 with_workers = pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.soak)])
 
 

@@ -21,8 +21,6 @@ from tests.process.http_support import (
     serving,
 )
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.long
 @needs(shutil.which("curl"), "curl is not installed")

@@ -97,7 +97,6 @@ async def until_the_loop_was_measured(address: str) -> None:
             _, text = await http_get(address, "/metrics")
 
 
-@pytest.mark.slow
 async def test_metrics_match_the_workload_and_the_documentation(start_node: StartNode) -> None:
     address = await tell_a_story(start_node)
     status, text = await http_get(address, "/metrics")
@@ -120,7 +119,6 @@ async def test_metrics_match_the_workload_and_the_documentation(start_node: Star
     await until_the_loop_was_measured(address)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_fsync_counts_survive_topic_deletion(start_node: StartNode) -> None:
     """A lower count would look like a restart to the slow-fsync alert."""

@@ -9,7 +9,6 @@ from chronosdb.client.sync import connect
 from tests.process.rolling_upgrade import extract
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_the_command_of_0_6_0_backs_up_a_split_topic(server, tmp_path):
     released = extract("b0dd81d9", tmp_path / "released")

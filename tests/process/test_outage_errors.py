@@ -20,7 +20,7 @@ from tests.process.harness import chronos, free_port, http_get
 from tests.process.small_disk import MIB, small_disk
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 TOPIC = "celery"
 #: The default.

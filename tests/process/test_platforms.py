@@ -21,7 +21,6 @@ def like_macos(monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("like_macos")), os.pathsep)
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.usefixtures("like_macos")
 async def test_the_demo_keeps_its_guarantees_without_linux():
@@ -30,7 +29,6 @@ async def test_the_demo_keeps_its_guarantees_without_linux():
     assert "300 events, 0 lost, 0 early" in ended.out
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.usefixtures("like_macos")
 async def test_without_linux_a_node_serves_metrics_and_says_what_it_lacks(tmp_path):
@@ -44,7 +42,6 @@ async def test_without_linux_a_node_serves_metrics_and_says_what_it_lacks(tmp_pa
         assert "asynchronous fsync is unavailable" in node.log_text()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("like_macos")
 def test_without_linux_a_worker_process_ends_when_its_supervisors_pipe_closes():
     program = (
@@ -59,7 +56,6 @@ def test_without_linux_a_worker_process_ends_when_its_supervisors_pipe_closes():
         assert worker.wait() == -signal.SIGKILL
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_without_plyvel_a_node_says_what_to_install(tmp_path, monkeypatch):
     for name in ("plyvel", "plyvel_next"):

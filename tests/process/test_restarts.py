@@ -33,7 +33,6 @@ def assert_kept(tally: Ledger) -> None:
     assert tally.after_ack == 0
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
     start_node: StartNode,
@@ -51,7 +50,6 @@ async def test_events_due_during_downtime_or_before_subscribing_are_delivered(
     assert_kept(tally)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_second_kill_during_recovery_loses_nothing(start_node: StartNode) -> None:
     node = await start_node()
@@ -88,7 +86,6 @@ async def sleep_without_stalls(seconds: int) -> int:
     return stalled_ms
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restarts", [2, soak(20)])
 async def test_pending_events_survive_restarts(start_node: StartNode, restarts: int) -> None:
     """After alternating clean stops and kills, pending events fire once and on time."""
@@ -143,7 +140,6 @@ async def test_deleted_views_are_rebuilt(start_node: StartNode) -> None:
     assert_kept(tally)
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_corrupt_views_are_rebuilt(start_node: StartNode) -> None:
     """The node logs the rebuild and loses no events."""

@@ -19,7 +19,6 @@ def last_line(error: NodeDied) -> str:
     return str(error).splitlines()[-1]
 
 
-@pytest.mark.slow
 async def test_health_and_readiness(start_node: StartNode) -> None:
     address = f"127.0.0.1:{free_port()}"
     await start_node("--http", address)
@@ -28,7 +27,6 @@ async def test_health_and_readiness(start_node: StartNode) -> None:
     assert (await http_get(address, "/nope"))[0] == 404
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
     """The second node reports the address, and the first keeps running."""
@@ -42,7 +40,6 @@ async def test_a_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
         await db.ping()
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> None:
     first = await start_node()
@@ -52,7 +49,6 @@ async def test_an_http_port_in_use(start_node: StartNode, tmp_path: Path) -> Non
     assert first.address in last_line(refused.value)
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
     """The second node reports which process holds the lock, and the first keeps running."""
@@ -65,7 +61,6 @@ async def test_a_second_node_on_one_directory(start_node: StartNode) -> None:
         await db.ping()
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_a_directory_of_another_node(start_node: StartNode) -> None:
     """A node id mismatch is a configuration error, so the exit code is 2."""
@@ -94,7 +89,6 @@ def read_only(directory: Path) -> Iterator[None]:
         subprocess.run(["umount", str(directory)], check=True)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_read_only_directory(start_node: StartNode, tmp_path: Path) -> None:
     directory = tmp_path / "read-only"

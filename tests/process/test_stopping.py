@@ -26,7 +26,6 @@ async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
         return
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_stop_under_load_loses_nothing(
@@ -53,7 +52,6 @@ async def test_a_stop_under_load_loses_nothing(
     assert found.events - found.unsettled >= len(tally.acked)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_repeated_signals_still_give_a_clean_shutdown(
@@ -88,7 +86,6 @@ run_service(Config(), Service, trio.TASK_STATUS_IGNORED)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 def test_a_signal_during_the_start_is_not_lost(name: str) -> None:
     program = _ASKED_EARLY.format(name=name)
@@ -118,7 +115,6 @@ run_service(Config(), Service, trio.TASK_STATUS_IGNORED)
 """
 
 
-@pytest.mark.slow
 def test_a_signal_while_the_event_loop_closes_is_ignored() -> None:
     ended = subprocess.run(
         [sys.executable, "-c", _ASKED_LATE], capture_output=True, text=True, timeout=20, check=False
@@ -128,7 +124,6 @@ def test_a_signal_while_the_event_loop_closes_is_ignored() -> None:
     assert ended.stderr == ""
 
 
-@pytest.mark.slow
 async def test_a_node_starts_with_stderr_closed(start_node: StartNode) -> None:
     """Descriptor 2 points to /dev/null, so no data file can be opened as stderr."""
     node = await start_node(wrapper=("/bin/sh", "-c", 'exec "$@" 2>&-', "sh"))

@@ -28,8 +28,6 @@ from tests.process.conftest import StartNode
 from tests.process.harness import now_ms
 from tests.process.sync_thread import in_thread
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("kind", "twin"),

@@ -27,8 +27,6 @@ from tests.process.programs import run
 from tests.support.pki import Pki
 from tests.support.soak import soak
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def on_loop(monkeypatch: pytest.MonkeyPatch) -> list[object]:

@@ -8,8 +8,6 @@ import pytest
 
 from tests.process.sync_thread import in_thread
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.long
 async def test_a_blocking_handler_keeps_its_lease_and_exits_without_a_failure(server):

@@ -7,8 +7,6 @@ import pytest
 from tests.process.conftest import StartNode
 from tests.process.programs import run
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.long
 async def test_exit_flushes_open_publishers_and_reports_failures(start_node: StartNode) -> None:

@@ -23,8 +23,6 @@ from tests.process.harness import TOPIC, NodeProcess, Workers, events, free_port
 from tests.support.pki import Pki
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
-
 
 async def cli(*words: object) -> int:
     return await trio.to_thread.run_sync(run, list(map(str, words)))

@@ -16,8 +16,6 @@ from tests.client import typed_program
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, client, events
 
-pytestmark = pytest.mark.slow
-
 YEAR_2100_MS = 4_102_444_800_000
 
 

@@ -25,7 +25,6 @@ async def fail_to_get(db):
         await db.get(TOPIC, "event-5")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("damage", "exit_code"), [(corrupt, 1), (truncate, -signal.SIGBUS)])
 @pytest.mark.soak
 async def test_corruption_found_by_a_request_leads_to_a_rebuild(start_node, damage, exit_code):

@@ -14,8 +14,6 @@ from tests.process.programs import Program
 from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
 
-pytestmark = pytest.mark.slow
-
 EXAMPLES = ROOT / "docs/examples/web"
 USERS = 16
 

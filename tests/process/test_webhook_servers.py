@@ -17,7 +17,7 @@ from tests.process.harness import NodeProcess, chronos, free_port
 from tests.process.http_support import NGINX, needs, nginx
 from tests.process.loopback_receiver import loopback_receiver
 
-pytestmark = [pytest.mark.slow, pytest.mark.soak]
+pytestmark = pytest.mark.soak
 
 ENDPOINTS = Path(__file__).with_name("endpoints")
 NODE_JS = shutil.which("node")

@@ -31,7 +31,6 @@ def check_calls(receiver, events, secret):
     assert len({(call.id, call.headers["webhook-id"]) for call in receiver.calls}) == len(events)
 
 
-@pytest.mark.slow
 async def test_the_command_and_the_blocking_client_manage_a_webhook(tmp_path):
     def rotate_and_publish():
         with sync.connect(node.address) as db:

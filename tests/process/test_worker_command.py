@@ -16,8 +16,6 @@ from tests.process.conftest import StartNode
 from tests.process.programs import Program
 from tests.process.worker_fleet import redeploy
 
-pytestmark = pytest.mark.slow
-
 APPLICATION = """
 import asyncio, os, signal, sys, time
 from chronosdb.client import Worker, connect

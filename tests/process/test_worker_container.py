@@ -15,8 +15,6 @@ from chronosdb.client import Event, connect
 from tests.process.programs import Program
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
-
 APPLICATION = """
 import ctypes, os, time
 from chronosdb.client import Worker

@@ -144,7 +144,6 @@ def test_a_timeout_within_a_tick_does_not_bypass_pre_vote(reads):
     assert replica.term == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_crashes_in_any_order_lose_nothing_acknowledged(seed):
     rng = random.Random(seed)

@@ -9,8 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from chronosdb.raft import CreateTopic, Options
 from chronosdb.wal import OsDisk
 from tests.raft.single import Single
@@ -30,7 +28,6 @@ def main(directory: str) -> None:
         done += 1
 
 
-@pytest.mark.slow
 def test_kill_9_loses_nothing_acknowledged(tmp_path):
     rng = random.Random(3)
     acked: set[str] = set()

@@ -80,7 +80,6 @@ def _around(name: str, day: str) -> WallClock:
     return WallClock(zone(name), midnight - three, midnight + three)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @given(
     change=st.sampled_from(CHANGES),

@@ -306,7 +306,6 @@ def test_columns_must_be_int64_and_of_equal_length():
         wheel.insert(np.array([1.0]), np.array([1.0]))
 
 
-@pytest.mark.slow
 def test_a_pending_timer_takes_at_most_22_bytes():
     wheel = Wheel(1_700_000_000_000)
     rng = np.random.default_rng(3)

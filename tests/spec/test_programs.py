@@ -133,7 +133,6 @@ def test_an_erasure_drops_an_effect_that_waits(how):
     )
 
 
-@pytest.mark.slow
 def test_an_erasure_reaches_a_saved_tail():
     check(publish(1, "bob"), step("strand", id="lost", key="ann", number=2), ERASE, nodes=3)
 

@@ -65,7 +65,6 @@ def test_pauses_of_priorities_agree_with_the_model(number):
     agrees(number * PRIORITY_EVERY, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(2, range(1, 5)))
 def test_a_cluster_agrees_with_the_model(seed):
     agrees(seed, 3)

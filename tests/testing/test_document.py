@@ -16,7 +16,6 @@ BLOCKS = re.findall(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 def test_the_examples_pass(tmp_path):
     for number, block in enumerate(BLOCKS):

@@ -141,7 +141,6 @@ def test_a_wrong_setting_fails_the_start_and_leaves_no_thread():
             assert not thread.is_alive()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", soak_after(1, ["celery", "fastapi", "django"]))
 def test_the_example_passes(tmp_path, framework):
     shutil.copy(ROOT / f"docs/examples/testing/test_{framework}_reminder.py", tmp_path)

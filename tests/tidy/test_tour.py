@@ -19,7 +19,6 @@ TOURS: Final = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", soak_after(1, TOURS))
 def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None:
     runner = DocRunner(tmp_path)
@@ -31,7 +30,6 @@ def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None
         runner.close()
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 def test_the_first_worker_prints_the_documented_output(tmp_path: Path) -> None:
     module, *others = steps(read("docs/workers.md"))

@@ -168,7 +168,6 @@ def test_a_leftover_sidecar_below_the_start_is_removed(disk, log):
     assert 0 not in names(disk, ".idx")
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 def test_concurrent_readers_get_correct_records_or_out_of_range(tmp_path):
     log = open_log(OsDisk(), directory=str(tmp_path))

@@ -257,7 +257,6 @@ def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
     raise AssertionError("truncation never ends")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lsn", [0, 84 * 30, 84 * 63, 84 * 85, 84 * 92])
 def test_every_state_after_a_power_cut_is_the_old_or_truncated_log(disk, lsn):
     log, written = unsynced_log(disk, lsn)
@@ -379,7 +378,6 @@ def test_an_index_rebuilt_before_truncation_is_not_stored(disk, log):
     check_lookups(again, written)
 
 
-@pytest.mark.slow
 def test_concurrent_reads_below_the_truncation_point(tmp_path):
     log = open_log(OsDisk(), SMALL, directory=str(tmp_path))
     kept = grow(log, groups=15)

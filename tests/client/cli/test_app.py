@@ -82,7 +82,6 @@ def test_the_node_ignores_cli_environment_variables() -> None:
     assert ours - shared == COMMAND_VARIABLES - {"CHRONOS_CONFIG", "CHRONOS_TOKEN"}
 
 
-@pytest.mark.slow
 def test_an_unreachable_node_prints_one_error_line() -> None:
     argv = [CHRONOS, "--server", "127.0.0.1:1", "--timeout", "0.2", "topic", "list"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30)
@@ -92,7 +91,6 @@ def test_an_unreachable_node_prints_one_error_line() -> None:
     assert done.stderr.count("\n") == 1
 
 
-@pytest.mark.slow
 def test_a_closed_pipe_is_silent() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -104,7 +102,6 @@ def test_a_closed_pipe_is_silent() -> None:
     assert done.stderr == b""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("closed", "argv", "code", "message"),
     [

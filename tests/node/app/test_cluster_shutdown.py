@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-import pytest
 import trio
 from trio.testing import MockClock
 
@@ -12,7 +11,6 @@ from chronosdb.wire.errors import Overloaded
 from tests.support.in_cluster import cluster
 
 
-@pytest.mark.slow
 async def test_a_node_can_stop_while_opening_new_replicas(clock: MockClock) -> None:
     async with cluster(clock) as three:
         node = three["n1"]
@@ -34,7 +32,6 @@ async def test_a_node_can_stop_while_opening_new_replicas(clock: MockClock) -> N
         assert len(node.mode.replica_manager.held()) == 8
 
 
-@pytest.mark.slow
 async def test_startup_can_be_cancelled_while_opening_replicas(clock: MockClock) -> None:
     async with cluster(clock) as three:
         await three.topic(partitions=8)

@@ -19,7 +19,6 @@ async def test_recover_leaves_a_foreign_directory_alone(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_one_command_resumes_a_paused_restore(tmp_path):
     vault = str(tmp_path / "vault")

@@ -55,7 +55,6 @@ async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(node
     assert len({reply.version for reply in replies}) == 1
 
 
-@pytest.mark.slow
 async def test_a_topic_is_usable_as_soon_as_it_is_created(nodes) -> None:
     for number in range(5):
         name = f"t{number}"
@@ -141,7 +140,6 @@ async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(nodes) 
     await until_folders(away, [])
 
 
-@pytest.mark.slow
 async def test_lowering_replication_deletes_only_the_dropped_replicas(nodes) -> None:
     info = await nodes.topic(partitions=1)
     client = await nodes[info.leaders[0]].connect()

@@ -87,7 +87,6 @@ def test_the_warning_of_a_byte_order_mark_names_its_setting(tmp_path: Path, capl
     assert f"previous_cluster_secret_file {path} starts with a byte order mark" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.long
 def test_an_oversized_file_is_rejected_under_a_memory_cap(tmp_path: Path) -> None:
     path = tmp_path / "huge.toml"

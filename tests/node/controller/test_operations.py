@@ -32,7 +32,6 @@ async def machines(clock: MockClock, *names: str) -> AsyncIterator[Cluster]:
         yield nodes
 
 
-@pytest.mark.slow
 async def test_every_node_describes_the_same_cluster(nodes) -> None:
     info = await nodes.topic(partitions=4)
     raft_leader = await nodes.raft_leader()
@@ -73,7 +72,6 @@ async def test_every_node_reports_replica_placement_and_lag(nodes) -> None:
         await state(nodes.any, "x")
 
 
-@pytest.mark.slow
 async def test_status_shows_a_dead_node_as_fenced(nodes) -> None:
     await nodes.topic(partitions=3)
     await nodes["n3"].kill()
@@ -88,7 +86,6 @@ async def test_status_shows_a_dead_node_as_fenced(nodes) -> None:
     assert found.behind == 3
 
 
-@pytest.mark.slow
 async def test_an_added_node_serves_requests_and_receives_replicas(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 3)
@@ -141,7 +138,6 @@ async def test_a_standalone_node_becomes_a_cluster_and_keeps_its_data(clock: Moc
             assert (await client.get("a", partition=1)).state == "fired"
 
 
-@pytest.mark.slow
 async def test_a_node_moves_to_another_address(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 3)
@@ -208,7 +204,6 @@ async def test_partition_and_raft_leadership_can_be_transferred(clock: MockClock
             await db.cluster.transfer("n9", topic="t")
 
 
-@pytest.mark.slow
 async def test_a_node_is_drained_and_removed(clock: MockClock) -> None:
     async with cluster(clock, "n1", "n2", "n3", "n4") as nodes, nodes.library() as db:
         await db.create_topic("t", 4)

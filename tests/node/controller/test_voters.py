@@ -84,7 +84,6 @@ async def test_wrong_join_addresses_can_be_corrected(clock: MockClock) -> None:
             await nodes["n4"].settled()
 
 
-@pytest.mark.slow
 async def test_a_cluster_reconnects_after_all_addresses_change(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await until_healthy(db, 3)

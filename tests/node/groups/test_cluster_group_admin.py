@@ -172,7 +172,6 @@ async def test_a_deleted_group_starts_over_on_every_node(nodes) -> None:
     )
 
 
-@pytest.mark.slow
 async def test_a_deletion_that_a_leader_missed_can_be_retried(nodes) -> None:
     await prepare_group(nodes)
     info = nodes.any.view.topics["t"]
@@ -277,7 +276,6 @@ async def test_local_and_remote_requests_raise_the_same_errors(nodes) -> None:
             await fanout.request(node, f.ListGroupParts("none"), f.GroupParts)
 
 
-@pytest.mark.slow
 async def test_a_deletion_waits_for_the_slowest_leader(
     nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,7 +41,6 @@ async def test_the_partitions_of_all_nodes_are_shared_evenly_by_members(nodes) -
         assert partitions_of(got) == [p for p in range(PARTITIONS) if named[p] == member.name]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(nodes) -> None:
     await nodes.topic(partitions=64)
@@ -85,7 +84,6 @@ async def test_members_with_names_too_long_for_one_command_share_all_partitions(
         assert len(after) == len(named)
 
 
-@pytest.mark.slow
 async def test_deliveries_of_a_lost_member_go_to_the_others(nodes) -> None:
     await nodes.topic(partitions=PARTITIONS)
     a = await attached(nodes, "a")
@@ -101,7 +99,6 @@ async def test_deliveries_of_a_lost_member_go_to_the_others(nodes) -> None:
     assert [(d.message_id, d.attempt) for d in again] == [(d.message_id, 2) for d in held]
 
 
-@pytest.mark.slow
 async def test_a_member_that_leaves_one_node_is_waited_for_there(nodes) -> None:
     """No other member receives its partitions during the grace period."""
     info = await nodes.topic(partitions=PARTITIONS)
@@ -120,7 +117,6 @@ async def test_a_member_that_leaves_one_node_is_waited_for_there(nodes) -> None:
     assert {d.message_id for d in await b.drain(500)} == waiting
 
 
-@pytest.mark.slow
 async def test_a_member_that_never_comes_to_a_leader_loses_its_partitions(nodes) -> None:
     """I16: after the grace period they go to members that did subscribe there."""
     info = await nodes.topic(partitions=PARTITIONS)
@@ -165,7 +161,6 @@ async def test_a_reconnecting_member_replaces_its_stale_subscription(nodes) -> N
     assert len(await new.drain(0)) == 1
 
 
-@pytest.mark.slow
 async def test_assignments_stay_when_the_metadata_leader_changes(nodes) -> None:
     await nodes.topic(partitions=PARTITIONS)
     for name, node in zip(("a", "b", "c"), nodes.nodes, strict=True):

@@ -52,7 +52,6 @@ def names(got: list[Delivery]) -> list[str]:
     return [d.message_id for d in got]
 
 
-@pytest.mark.slow
 async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members(nodes) -> None:
     info = await nodes.topic(partitions=PARTITIONS)
     members = {name: await attached(nodes, name) for name in ("a", "b")}
@@ -76,7 +75,6 @@ async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members
         assert names(await member.drain(500)) == [f"g{p}" for p in own]
 
 
-@pytest.mark.slow
 async def test_a_node_that_returns_leads_and_sends_again(nodes) -> None:
     info = await nodes.topic(partitions=PARTITIONS)
     a = await attached(nodes, "a")
@@ -139,7 +137,6 @@ async def test_dead_letters_survive_a_failover_of_their_topic(nodes) -> None:
     assert sorted(found) == [f"e{p}" for p in range(PARTITIONS)]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("moment_ms", [6_400, 8_700])
 async def test_schedules_continue_when_the_scheduler_dies(clock: MockClock, moment_ms: int) -> None:
@@ -176,7 +173,6 @@ async def test_a_following_replay_ends_with_not_leader_after_a_transfer(nodes) -
     assert end.retryable is True
 
 
-@pytest.mark.slow
 async def test_members_follow_a_leadership_transfer_without_redelivery(nodes) -> None:
     info = await nodes.topic(partitions=1)
     a = await attached(nodes, "a")

@@ -34,7 +34,6 @@ async def first_attempts(member: ClusterConsumer, ms: float) -> list[Delivery]:
     return [delivery for delivery in await member.drain(ms) if delivery.attempt == 1]
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_other_schedules_fire_on_time_and_can_be_changed(nodes) -> None:
     await nodes.topic(replication=3)
@@ -59,7 +58,6 @@ async def test_other_schedules_fire_on_time_and_can_be_changed(nodes) -> None:
     assert await first_attempts(member, 10 * SECOND_MS) == []
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_blocked_occurrences_are_stored_once(nodes) -> None:
     raft_leader = await nodes.raft_leader()
@@ -77,7 +75,6 @@ async def test_blocked_occurrences_are_stored_once(nodes) -> None:
     assert len(found) > 80
 
 
-@pytest.mark.slow
 async def test_dead_letters_of_other_topics_arrive(nodes) -> None:
     one = await nodes.raft_leader()
     key, lost = await strict_topic(nodes, "t.dlq", one)
@@ -96,7 +93,6 @@ async def test_dead_letters_of_other_topics_arrive(nodes) -> None:
     assert (await reader.next_event(within_ms=20_000)).meta["message_id"] == "u"
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_member_joining_after_a_failed_deletion_receives_events(nodes) -> None:
     """The group keeps its position, even though the blocked deletion commits later."""
@@ -123,7 +119,6 @@ async def test_a_member_joining_after_a_failed_deletion_receives_events(nodes) -
     assert await client.drain(40_000) == []
 
 
-@pytest.mark.slow
 async def test_a_new_group_receives_from_unblocked_partitions(nodes) -> None:
     one = await nodes.raft_leader()
     key, lost = await strict_topic(nodes, "t", one)
@@ -147,7 +142,6 @@ async def test_a_new_group_receives_from_unblocked_partitions(nodes) -> None:
     assert (await client.next_event(within_ms=20_000)).message_id == "f"
 
 
-@pytest.mark.slow
 async def test_a_delayed_deletion_is_harmless_when_the_owner_is_attached_elsewhere(nodes) -> None:
     one = await nodes.raft_leader()
     key, lost = await strict_topic(nodes, "t", one)

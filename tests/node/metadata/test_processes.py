@@ -61,7 +61,6 @@ async def test_kill_9_loses_nothing_acknowledged(cluster):
     await until(all_agree)
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_garbage_on_the_peer_port_only_closes_the_connection(tmp_path):
     cluster = Cluster(tmp_path, ("--http", "off"))

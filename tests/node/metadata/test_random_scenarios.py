@@ -85,7 +85,6 @@ class Life:
             pass
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, range(2)))
 async def test_acknowledged_commands_are_never_lost(autojump_clock: MockClock, seed: int) -> None:

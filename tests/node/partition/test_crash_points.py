@@ -36,7 +36,6 @@ async def scenario(node: Broker, checker: CheckingClient) -> None:
     await checker.receive(3000)
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]

@@ -121,7 +121,6 @@ def expect(snapshot: Snapshot) -> None:
     assert [(p, retry.attempt) for p, retry in retries.items()] == [(20, 2)]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]

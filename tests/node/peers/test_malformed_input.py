@@ -192,7 +192,6 @@ async def test_trickling_bytes_does_not_extend_the_handshake_deadline(monkeypatc
         await port.still_works()
 
 
-@pytest.mark.slow
 async def test_half_open_connections_do_not_block_peers():
     async with _port() as port:
         await port.still_works()

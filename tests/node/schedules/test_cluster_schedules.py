@@ -46,7 +46,6 @@ def _fail_progress_commits(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node.mode.metadata, "change", failing)
 
 
-@pytest.mark.slow
 async def test_occurrences_go_to_partitions_of_all_nodes(nodes) -> None:
     member = await begun(nodes)
     got = await member.drain(20_000)
@@ -74,7 +73,6 @@ async def test_schedules_can_be_managed_through_any_node(nodes) -> None:
             await client.call(m.GetSchedule, "s")
 
 
-@pytest.mark.slow
 async def test_a_pause_cancels_pending_events_on_all_nodes(nodes) -> None:
     member = await begun(nodes)
     await member.drain(10_500)
@@ -83,7 +81,6 @@ async def test_a_pause_cancels_pending_events_on_all_nodes(nodes) -> None:
     assert await member.drain(10_000) == []
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> None:
     member = await begun(nodes)
@@ -96,7 +93,6 @@ async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> No
     assert len(got) >= 24
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_a_new_scheduler_does_not_duplicate_unrecorded_occurrences(
     nodes, monkeypatch: pytest.MonkeyPatch
@@ -125,7 +121,6 @@ async def test_partition_leaders_reject_a_deposed_scheduler(nodes) -> None:
     assert (await client.get("s/1/1")).state == ""
 
 
-@pytest.mark.slow
 async def test_changes_wait_out_the_grace_period_of_a_new_scheduler(nodes) -> None:
     member = await begun(nodes)
     await member.drain(5_300)
@@ -139,7 +134,6 @@ async def test_changes_wait_out_the_grace_period_of_a_new_scheduler(nodes) -> No
     assert await member.drain(10_000) == []
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
@@ -212,7 +206,6 @@ async def test_occurrences_stored_while_a_partition_is_down_are_not_duplicated(n
     assert len(set(places.values())) == len(places)
 
 
-@pytest.mark.slow
 async def test_a_change_sent_to_an_isolated_scheduler_is_not_applied_late(
     nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,7 +260,6 @@ def _slow_elections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Elections, "hold", later)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("reads_succeed", [True, False])
 async def test_a_new_scheduler_finishes_an_interrupted_replacement(
     nodes, monkeypatch: pytest.MonkeyPatch, *, reads_succeed: bool

@@ -148,7 +148,6 @@ async def test_a_replica_with_stale_metadata_copies_nothing_from_after_the_split
         assert not [name for name in folders(nodes[stale]) if "aside" in name]
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(("torn", "step"), [soak(True, 1), (True, 7)], ids=["all", "sample"])
 async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn, step):

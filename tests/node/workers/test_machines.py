@@ -32,7 +32,6 @@ async def until_all_hold_replicas(cluster, count):
     return await cluster.until(is_spread)
 
 
-@pytest.mark.slow
 @pytest.mark.soak
 async def test_a_standalone_node_gains_workers_and_loses_them_again(cluster):
     node = cluster.plan("solo")

@@ -55,7 +55,6 @@ async def read_back(db: Client, count: int) -> None:
     assert got == {f"event-{n}": f"event {n}".encode() for n in range(count)}
 
 
-@pytest.mark.slow
 @pytest.mark.long
 async def test_two_workers_share_partitions_merge_metrics_and_stop_cleanly(two: Workers) -> None:
     async with connect(two.address) as db:
@@ -135,7 +134,6 @@ async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers
         assert f'chronosdb_worker_restarts_total{{worker="{name}"}} 1.0' in page
 
 
-@pytest.mark.slow
 @pytest.mark.long
 @pytest.mark.parametrize(("mode", "statuses"), [("auto", [200, 503]), ("direct", [200])])
 async def test_only_a_relayed_http_connection_outlasts_its_worker(tmp_path, mode, statuses) -> None:

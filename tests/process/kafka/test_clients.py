@@ -16,8 +16,6 @@ from chronosdb.client import connect
 from tests.process.kafka.deployments import deployed
 from tests.support.soak import soak_after
 
-pytestmark = pytest.mark.slow
-
 HAS_TOOLS = shutil.which("kcat") and Path(__file__).with_name("node_modules").exists()
 
 

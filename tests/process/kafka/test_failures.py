@@ -16,8 +16,6 @@ from chronosdb.client import connect
 from tests.process.harness import now_ms
 from tests.process.kafka.deployments import KafkaCluster, deployed
 
-pytestmark = pytest.mark.slow
-
 PARTITIONS = 6
 
 

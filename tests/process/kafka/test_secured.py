@@ -57,7 +57,6 @@ def use(db, address, pki):
     assert values == [*(codec.encode() * 100 for codec in CODECS), b"native"]
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated")  # In kafka-python.
 async def test_tokens_certificates_and_codecs(tmp_path):
     pki = Pki(tmp_path / "pki")

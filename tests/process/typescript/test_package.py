@@ -32,13 +32,11 @@ def test_the_package_has_the_projects_version_and_no_dependency():
 
 
 @needs_node
-@pytest.mark.slow
 def test_the_types_match_the_openapi_document():
     assert generate() == TYPES.read_bytes(), "the types are stale: run `make typescript-types`"
 
 
 @needs_node
-@pytest.mark.slow
 async def test_the_packages_tests_pass_on_real_nodes(tmp_path):
     pki = Pki(tmp_path / "pki")
     pki.client("app")
