@@ -12,6 +12,7 @@ SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql
 # `make test FREEZE=7` looks for races: see tests/README.md.
 PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal $(if $(FREEZE),--freeze=$(FREEZE))
+OF_SHARE := -p tests.compat.selection --share $(or $(SHARE),0 1)
 
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
@@ -47,17 +48,17 @@ demo: $(RUNS) ## run a node, fire events, kill -9 it and check the guarantees; t
 cluster: $(RUNS) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
 
-test: $(READY) ## run all tests except the long ones and the soak tests (under 10 minutes on two cores)
+test: $(READY) ## run all tests except the long ones and the soak tests (under 5 minutes on two cores)
 	$(PYTEST) -m "not long and not soak"
 
-test-fast: $(READY) ## run the tests that take under a second each
-	$(BIN)/pytest -q -m "not slow and not long and not soak"
+test-fast: $(READY) ## run those of them that are outside the folders of real processes
+	$(PYTEST) -m "not long and not soak" $(addprefix --ignore=tests/,conformance contrib process)
 
-test-long: $(READY) ## run the tests of several seconds that `make test` skips (4 minutes)
-	$(PYTEST) -m "long and not soak"
+test-long: $(READY) ## run the tests that take over a quarter of a second (17 minutes), or a SHARE as for soak
+	$(PYTEST) -m "long and not soak" $(OF_SHARE)
 
-soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (50 minutes), or share K of N: make soak SHARE="0 6"
-	$(PYTEST) -m soak -p tests.compat.selection --share $(or $(SHARE),0 1)
+soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (90 minutes), or share K of N: make soak SHARE="0 6"
+	$(PYTEST) -m soak $(OF_SHARE)
 
 check: $(READY) ## check formatting, lint, types and import layers
 	$(BIN)/ruff format --check .

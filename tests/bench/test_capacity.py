@@ -26,6 +26,7 @@ def test_the_rate_falls_until_a_whole_run_keeps_the_bound(beyond):
     assert 875 <= confirm(server(1000, beyond), 3000)["events/s"] <= 1000
 
 
+@pytest.mark.long
 def test_the_publisher_stops_once_the_consumer_has_broken_the_bound(tmp_path):
     publisher = Bound(25, since_ms=1000, misses_left=1, mark=tmp_path / "broken")
     consumer = replace(publisher)

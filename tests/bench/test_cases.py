@@ -51,6 +51,7 @@ def test_missing_events_fail_the_case_but_keep_its_figures(lab):
     assert "commit abc1234" in text
 
 
+@pytest.mark.long
 def test_finished_runs_are_saved_before_the_next_one_starts(tmp_path):
     path = tmp_path / "found.json"
     case = Case("a", lambda _: {"saved": len(read_record(path).tables)})
@@ -69,6 +70,7 @@ def test_cases_are_selected_by_a_part_of_their_name():
         select(pieces, ["cold", "hot"])
 
 
+@pytest.mark.long
 def test_cases_are_run_in_rounds(lab: Lab) -> None:
     order: list[str] = []
 
@@ -88,6 +90,7 @@ def test_cases_are_run_in_rounds(lab: Lab) -> None:
     assert not found.failed()
 
 
+@pytest.mark.long
 def test_a_failing_case_stops_after_two_tries_and_others_continue(lab: Lab) -> None:
     tried: list[int] = []
 
@@ -103,6 +106,7 @@ def test_a_failing_case_stops_after_two_tries_and_others_continue(lab: Lab) -> N
     assert found.failed()
 
 
+@pytest.mark.long
 def test_a_silent_redis_fails_a_revocation_case(lab: Lab) -> None:
     pytest.importorskip("redis")
     with socket.create_server(("127.0.0.1", 0)) as silent:

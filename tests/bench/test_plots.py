@@ -61,6 +61,7 @@ def test_plot_files_are_reproducible(tmp_path: Path) -> None:
     assert first.read_bytes() == second.read_bytes()
 
 
+@pytest.mark.long
 def test_plots_without_positive_values_are_skipped(tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     failed = Table("lateness 1", "t", [], None, Machine(2, "3", "L"), "", [Result("us")])

@@ -98,6 +98,7 @@ def test_socket_is_closed_when_file_descriptors_run_out(
     anyio.run(check, backend="asyncio")
 
 
+@pytest.mark.long
 @over_tcp
 async def test_a_peer_that_does_not_read_makes_the_sender_wait() -> None:
     async with pair() as (ours, theirs), anyio.create_task_group() as tasks:
@@ -114,6 +115,7 @@ async def test_a_peer_that_does_not_read_makes_the_sender_wait() -> None:
         await sent.wait()
 
 
+@pytest.mark.long
 @over_tcp
 async def test_unread_data_blocks_the_peer() -> None:
     async with pair() as (ours, theirs), anyio.create_task_group() as tasks:

@@ -45,11 +45,13 @@ def row(event: Event) -> Row:
     )
 
 
+@pytest.mark.long
 @given(EVENTS)
 def test_columns_encode_as_single_rows_do(events: list[Event]) -> None:
     assert columns(events).encode(range(len(events))) == encode_batch([row(e) for e in events])
 
 
+@pytest.mark.long
 @given(EVENTS, st.integers(1, 5))
 def test_events_are_grouped_by_their_partition(events: list[Event], partitions: int) -> None:
     made = columns(events)

@@ -22,6 +22,7 @@ async def test_a_repeated_call_does_not_undo_a_later_replacement(clock):
         assert [event.payload async for event in db.pending("t")] == [b"2"]
 
 
+@pytest.mark.long
 async def test_a_key_covers_only_the_same_ids(clock):
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t", 2)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ def maker(clock_ms: Iterator[int], fill: bytes = b"\x00") -> IdGenerator:
     return IdGenerator(Seams(now_ms=lambda: next(clock_ms), random_bytes=lambda n: fill * n))
 
 
+@pytest.mark.long
 @given(
     st.lists(st.tuples(st.integers(0, 2**42), st.integers(0, 50)), min_size=1, max_size=10),
     st.sampled_from([b"\x00", b"\xff"]),

@@ -52,6 +52,7 @@ def test_each_line_is_written_or_counted_and_the_last_ones_are_kept(stalled, log
     assert 0 < dropped == 2000 - len(kept)
 
 
+@pytest.mark.long
 def test_other_lines_do_not_displace_audit_records(stalled):
     queue, read = stalled
     for number in range(2000):

@@ -22,6 +22,7 @@ VALUES = (
 )
 
 
+@pytest.mark.long
 @given(st.dictionaries(st.text(max_size=20), VALUES, max_size=8))
 def test_headers_round_trip(meta: dict[str, MetaValue]) -> None:
     assert decode_meta(encode_meta(meta)) == meta
@@ -58,6 +59,7 @@ def test_subclass_values_are_encoded_as_their_base_type() -> None:
     }
 
 
+@pytest.mark.long
 @given(st.binary(min_size=1, max_size=60))
 def test_any_bytes_decode_to_a_map_with_string_keys(raw: bytes) -> None:
     assert all(isinstance(name, str) for name in decode_meta(raw))

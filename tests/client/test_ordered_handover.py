@@ -1,10 +1,12 @@
 """A partition of an ordered group keeps its order when it moves to a new member."""
 
+import pytest
 import trio
 
 from tests.support.in_process import broker
 
 
+@pytest.mark.long
 async def test_a_new_member_waits_for_the_events_of_the_former_one(clock):
     steps = {0: [], 1: []}
     members = []

@@ -103,6 +103,7 @@ async def test_since_ms_tells_a_reset_from_a_redelivery(clock):
         assert first.since_ms == again.since_ms < (await events.receive()).since_ms
 
 
+@pytest.mark.long
 async def test_a_reserved_event_is_renewed_until_it_starts(clock):
     async with backlog(clock, 1) as db, db.consume("t", group="g", max_runtime="1h") as events:
         await trio.sleep(1)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 
 from chronosdb.client.consuming.read_batch import ReadBatch
@@ -8,6 +9,7 @@ from chronosdb.wire.text import text_id
 from tests.wire.strategies import ROW_LISTS
 
 
+@pytest.mark.long
 @given(ROW_LISTS)
 def test_decoded_columns_match_the_events(events: list[Row]) -> None:
     batch = ReadBatch(encode_batch(events))

@@ -21,6 +21,7 @@ def events(count: int) -> list[Event]:
     return [Event(payload=b"x" * 100, message_id=f"e{i}") for i in range(count)]
 
 
+@pytest.mark.long
 async def test_large_publish_survives_a_leader_crash(clock: MockClock) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(columns, "FRAME_EVENTS", 20)
@@ -57,6 +58,7 @@ async def test_consumer_survives_a_leader_crash(clock: MockClock) -> None:
         assert sum(partition.lag for partition in group.partitions) == 0
 
 
+@pytest.mark.long
 async def test_leadership_transfer_causes_no_redelivery(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         for round_ in range(2):
@@ -73,6 +75,7 @@ async def test_leadership_transfer_causes_no_redelivery(clock: MockClock) -> Non
                 await event.ack()
 
 
+@pytest.mark.long
 async def test_replay_survives_a_leader_crash(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db):
         await db.publish_many("t", events(400))
@@ -84,12 +87,14 @@ async def test_replay_survives_a_leader_crash(clock: MockClock) -> None:
         assert set(found) == {f"e{i}" for i in range(400)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("acks", ["leader", "quorum", "all"])
 async def test_publish_succeeds_at_each_acks_level(clock: MockClock, acks: str) -> None:
     async with nodes_and_client(clock) as (_, db):
         assert not (await db.publish("t", b"", acks=acks)).duplicate
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("recreated", [False, True])
 async def test_consumer_handles_the_deletion_of_its_topic(
     clock: MockClock, *, recreated: bool
@@ -106,6 +111,7 @@ async def test_consumer_handles_the_deletion_of_its_topic(
             assert (await anext(deliveries)).message_id == "e"
 
 
+@pytest.mark.long
 async def test_ack_does_not_apply_to_a_recreated_topic(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db), db.consume("t", group="g") as deliveries:
         await db.publish("t", b"old", message_id="e")
@@ -139,6 +145,7 @@ async def _led_by(nodes: Cluster, operator: Client, name: str) -> None:
             await trio.sleep(1)
 
 
+@pytest.mark.long
 async def test_client_leaves_a_partitioned_leader(clock: MockClock) -> None:
     """The client is connected only to the old leader, which keeps responding."""
     async with cluster(clock) as nodes, nodes.library("operator") as operator:
@@ -187,6 +194,7 @@ async def test_client_with_two_connections_leaves_a_partitioned_leader(clock: Mo
         nodes.hosts.heal()
 
 
+@pytest.mark.long
 async def test_following_replay_leaves_a_partitioned_leader(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library("operator") as operator:
         await _led_by_n1(nodes, operator)
@@ -228,6 +236,7 @@ async def test_an_ack_from_before_a_reset_does_not_count_at_the_next_leader(
                 pytest.fail("an acked event was redelivered")
 
 
+@pytest.mark.long
 async def test_admin_request_avoids_a_partitioned_node_after_a_failure(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.create_topic("t", 1)

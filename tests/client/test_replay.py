@@ -164,6 +164,7 @@ async def test_invalid_frames_close_the_connection(
             assert (await db.topic("orders")).name == "orders"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_replay_may_be_garbage_collected_on_any_thread(backend: str) -> None:
 

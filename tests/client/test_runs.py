@@ -3,6 +3,7 @@ from __future__ import annotations
 from array import array
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -15,6 +16,7 @@ def covered(runs: list[Run]) -> set[int]:
     return {position for start, stop in runs for position in range(start, stop)}
 
 
+@pytest.mark.long
 @given(POSITIONS)
 def test_runs_cover_exactly_the_positions(positions: list[int]) -> None:
     assert covered(runs_of(positions)) == set(positions)
@@ -25,6 +27,7 @@ def test_consecutive_positions_are_one_run(first: int, count: int) -> None:
     assert runs_of(list(range(first, first + count))) == [(first, first + count)]
 
 
+@pytest.mark.long
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(1, 5)), max_size=20))
 def test_merging_keeps_the_set_and_leaves_gaps_between_runs(spans: list[tuple[int, int]]) -> None:
     runs = [(start, start + length) for start, length in spans]

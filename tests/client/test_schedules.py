@@ -14,6 +14,7 @@ from tests.support.in_process import START_MS, broker
 MINUTE_MS = 60_000
 
 
+@pytest.mark.long
 async def test_a_schedule_fires_with_its_payload_key_and_headers(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders", partitions=2)
@@ -83,6 +84,7 @@ async def test_schedule_fields_round_trip(clock: MockClock) -> None:
         assert [one async for one in db.schedules.list()] == []
 
 
+@pytest.mark.long
 async def test_listing_spans_pages(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("orders")

@@ -36,6 +36,7 @@ async def test_a_tail_outlasts_an_outage_longer_than_the_timeout(clock):
             assert (await events.receive(30)).payload == b"during the outage"
 
 
+@pytest.mark.long
 async def test_a_tail_has_each_event_once_through_a_failover(clock):
     async with nodes_and_client(clock) as (nodes, db), db.tail("t") as events:
         for number in range(40):
@@ -48,6 +49,7 @@ async def test_a_tail_has_each_event_once_through_a_failover(clock):
         assert sorted(seen) == list(range(40))
 
 
+@pytest.mark.long
 async def test_a_missing_deleted_or_too_wide_topic_is_an_error(clock):
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("wide", 65)

@@ -55,6 +55,7 @@ def test_closed_port_raises_connection_lost(backend: str) -> None:
     anyio.run(check, backend=backend)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_every_address_of_a_name_is_tried(backend, monkeypatch):
     """The first address accepts but never responds, the second refuses, and the third works."""
@@ -83,6 +84,7 @@ async def read_to_the_end(stream: SocketStream) -> None:
         await stream.receive()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 @pytest.mark.parametrize("dead_s", [0.1, 60])
 def test_abandoned_connection_discards_unsent_data(

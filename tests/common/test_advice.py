@@ -2,11 +2,14 @@
 
 import ast
 
+import pytest
+
 from chronosdb.common.advice import REMEDIES, reworded
 from chronosdb.wire.errors import ids_taken
 from tests.tidy.repository import SOURCES, read
 
 
+@pytest.mark.long
 def test_every_remedy_still_ends_a_message():
     """Rewording a message in the source would otherwise bring Python advice back."""
     candidates = (read(path) for path in SOURCES if not path.endswith("advice.py"))

@@ -8,6 +8,8 @@ from chronosdb.wire import partition_for
 from tests.conformance.proxy import FAULTS
 from tests.conformance.scene import until
 
+pytestmark = pytest.mark.long
+
 STEPS = [{"id": name, "key": "k", "replace": name == "b"} for name in "abc"]
 
 

@@ -19,6 +19,7 @@ async def test_a_failing_event_becomes_a_dead_letter(scene, then, calls):
     assert (await scene.outcome("a")).state == "dead"
 
 
+@pytest.mark.long
 async def test_a_keys_events_run_one_after_another(scene):
     scene.needs("keyed groups")
     await scene.create(mode="keyed")
@@ -28,6 +29,7 @@ async def test_a_keys_events_run_one_after_another(scene):
     assert scene.ids("end") == list("abc")
 
 
+@pytest.mark.long
 async def test_a_key_at_its_concurrency_delays_no_other(scene):
     await scene.create(mode="fair")
     await scene.db.update_group(scene.topic, scene.group, key_concurrency=2)
@@ -42,6 +44,7 @@ async def test_a_key_at_its_concurrency_delays_no_other(scene):
     assert [attempt for _, attempt, _ in scene.lines("start")] == [1] * 6
 
 
+@pytest.mark.long
 async def test_a_retry_waits_for_the_rate_of_its_key(scene):
     scene.needs("retries by the node")
     await scene.create(mode="fair")
@@ -56,6 +59,7 @@ async def test_a_retry_waits_for_the_rate_of_its_key(scene):
     assert scene.ids() == ["a", "other"]
 
 
+@pytest.mark.long
 async def test_a_call_sees_nothing_of_the_previous_calls_context(scene):
     scene.needs("a context for each call")
     await scene.create()
@@ -65,6 +69,7 @@ async def test_a_call_sees_nothing_of_the_previous_calls_context(scene):
     assert [tenant for *_, tenant in scene.lines("start")] == [None] * 3
 
 
+@pytest.mark.long
 async def test_a_worker_for_dead_letters_can_precede_the_first(scene):
     scene.needs("workers for dead letters")
     await scene.create()
@@ -126,6 +131,7 @@ async def test_calls_that_block_cost_each_other_no_lease(scene, concurrency):
     assert [(await scene.outcome(name)).failures for name in "ab"] == [[], []]
 
 
+@pytest.mark.long
 async def test_a_stop_finishes_the_running_call_and_hands_back_the_rest(scene):
     await scene.create()
     worker = await scene.warm_up()

@@ -25,6 +25,8 @@ from chronosdb.contrib.celery.occurrences import ask, following, upcoming
 from tests.contrib.celery_support import Site, close_clients
 from tests.support.waiting import blocking_until as until
 
+pytestmark = pytest.mark.long
+
 HOUR_MS = 3_600_000
 
 
@@ -83,7 +85,6 @@ def sent(db, name, times_ms):
     return [event.message_id for event in db.replay(f"{name}.celery")] == wanted
 
 
-@pytest.mark.long
 def test_schedulers_that_started_at_different_times_send_each_occurrence_once(
     db, name, beats, start_ms
 ):

@@ -23,6 +23,8 @@ from tests.process.harness import free_port
 from tests.support.soak import soak_after
 from tests.support.waiting import blocking_until as until
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def db(server):
@@ -235,7 +237,6 @@ def test_a_retry_that_is_the_first_send_of_its_process_outlasts_an_outage(tmp_pa
             until(lambda: "attempt 2" in site.labels())
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("db")
 @pytest.mark.parametrize("countdown", soak_after(1, [30 * 86_400, 7]))
 def test_the_retry_of_a_revoked_task_stays_revoked(server, name, tmp_path, monkeypatch, countdown):

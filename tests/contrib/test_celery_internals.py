@@ -27,6 +27,7 @@ def test_a_worker_says_which_name_its_celery_lacks(monkeypatch):
         app.WorkController(pool_cls="solo")
 
 
+@pytest.mark.long
 def test_a_pool_can_replace_the_tracer_before_the_check_imports_its_user():
     program = """if True:
         import sys, celery, celery.concurrency.solo

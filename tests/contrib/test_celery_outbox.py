@@ -23,6 +23,8 @@ from tests.contrib.conftest import running_node
 from tests.process.harness import free_port, now_ms
 from tests.support.waiting import blocking_until as until
 
+pytestmark = pytest.mark.long
+
 MAIL = Queue("mail", Exchange("shop", "topic"), "mail.*")
 
 

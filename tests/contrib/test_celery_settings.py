@@ -97,6 +97,7 @@ def test_a_bad_url_is_explained_without_its_token(url, message):
 NAMES = st.text("a_.@p3dlq\n", min_size=1) | st.sampled_from(["a.dlq", "a__p3", "x" * 300, ".."])
 
 
+@pytest.mark.long
 @given(NAMES, NAMES, st.sampled_from(STEPS), st.sampled_from(STEPS))
 def test_each_queue_and_band_has_a_valid_topic_of_its_own(one, other, band, other_band):
     names = Names("")

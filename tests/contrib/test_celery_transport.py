@@ -22,6 +22,8 @@ from tests.process.harness import free_port
 from tests.support.soak import soak
 from tests.support.waiting import blocking_until as until
 
+pytestmark = pytest.mark.long
+
 JOBS = Queue("jobs")
 TOMORROW = (dt.datetime.now(dt.UTC) + dt.timedelta(days=1)).isoformat()
 
@@ -441,7 +443,6 @@ def test_a_longer_retry_policy_extends_a_send_through_an_outage(tmp_path):
             assert len(list(db.replay("jobs"))) == 1
 
 
-@pytest.mark.long
 def test_a_producer_that_may_not_create_topics_can_use_every_priority(tmp_path):
     (tmp_path / "token").write_text(token := "the-token-of-the-administrator")
     with (

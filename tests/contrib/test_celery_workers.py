@@ -94,6 +94,7 @@ def test_a_task_retries_under_its_id(shop, db, name, countdown):
     assert min(second - first, third - second) >= countdown
 
 
+@pytest.mark.long
 def test_chains_groups_and_chords(shop):
     total = shop.app.tasks["total"]
     header = group(total.s(n, 1) for n in range(5))
@@ -161,6 +162,7 @@ def test_beat_sends_its_tasks(shop):
         until(lambda: len(shop.times("tick")) >= 3)
 
 
+@pytest.mark.long
 def test_a_process_that_is_forked_after_a_reply_gets_its_own(shop, server):
     program = f"""if True:
         import os, celery
@@ -194,6 +196,7 @@ def test_a_task_commits_with_its_row_through_the_outbox(shop, db, tmp_path):
     assert db.group("new__p3", "celery").mode == "shared"
 
 
+@pytest.mark.long
 def test_a_worker_honours_what_happened_while_none_ran(site):
     prefetched = site.send("record", "prefetched")
     with site.app.connection() as connection:
@@ -215,6 +218,7 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
     assert {one.state for one in revoked} == {"REVOKED"}
 
 
+@pytest.mark.long
 def test_a_program_can_revoke_tasks_as_it_exits(site, db, server, name):
     ids = [site.send("record", str(n), countdown=86400).id for n in range(3)]
     program = """if True:
@@ -326,6 +330,7 @@ def test_the_example_of_the_guide(server, db, name, tmp_path):
     assert [event.key for event in db.replay(f"{name}.tenants")] == [b"acme"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pool", ["threads", soak("gevent")])
 def test_a_prefetched_task_whose_lease_has_ended_does_not_start(server, db, name, tmp_path, pool):
     site = Site(f"chronos://{server}/{name}", tmp_path, worker_prefetch_multiplier=2)
@@ -425,6 +430,7 @@ def test_revoking_replaces_only_the_tasks_that_have_not_run(site, db, name, then
     assert db.group(topic, "celery").lag == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["chain", "link"])
 def test_a_next_step_that_is_too_large_calls_the_errback(shop, way):
     tasks = shop.app.tasks

@@ -166,6 +166,7 @@ class TestWithOneWorker:
         until(lambda: f"signal finished {result.id} FAILED {error.__name__}" in worker.output)
         assert f"signal started {result.id} RUNNING None" in worker.output
 
+    @pytest.mark.long
     @pytest.mark.usefixtures("worker")
     def test_higher_priorities_run_first(self, jobs, tmp_path):
         reaches(jobs.hold.using(priority=-1).enqueue(str(tmp_path)), "RUNNING")
@@ -176,6 +177,7 @@ class TestWithOneWorker:
         assert [result.task.priority for result in results] == [1, 100, 0, 0, -100, -1]
         assert all(one.finished_at <= next_.started_at for one, next_ in pairwise(results))
 
+    @pytest.mark.long
     @pytest.mark.usefixtures("worker")
     def test_run_after_waits_in_the_database(self, jobs, db):
         due = timezone.now() + dt.timedelta(seconds=0.5)
@@ -199,6 +201,7 @@ class TestWithOneWorker:
         with does_not_exist():
             earlier.refresh()
 
+    @pytest.mark.long
     @pytest.mark.usefixtures("worker")
     def test_an_event_that_names_no_task_is_a_dead_letter(self, jobs, db, tmp_path):
         record = json.loads(db.get("shared.default", jobs.echo.enqueue().id).payload)
@@ -212,6 +215,7 @@ class TestWithOneWorker:
         assert not (tmp_path / "ran").exists()
 
 
+@pytest.mark.long
 def test_a_finished_task_that_is_delivered_again_does_not_run(jobs, site, db, tmp_path):
     topic = f"{site.prefix}.default"
     (tmp_path / "go").touch()
@@ -276,6 +280,7 @@ class TestWithAWorkerThatCancels:
         with site.configured(), site.worker("--async-cancel") as program:
             yield program
 
+    @pytest.mark.long
     @pytest.mark.parametrize("cleanup_s", [0.01, pytest.param(600, marks=pytest.mark.long)])
     def test_a_stop_cancels_an_async_task(self, jobs, db, worker, tmp_path, cleanup_s):
         result = jobs.export.enqueue(str(tmp_path), cleanup_s)
@@ -288,6 +293,7 @@ class TestWithAWorkerThatCancels:
             until(lambda: f"'{result.id}' was cancelled, and its cleanup was cut" in worker.output)
         until(lambda: db.story("cancels.default", result.id).groups[0].state == "stopped")
 
+    @pytest.mark.long
     @pytest.mark.usefixtures("worker")
     def test_a_stop_leaves_an_async_task_to_ask_if_it_has_its_event(self, jobs, db, tmp_path):
         result = jobs.asks_for_stops.enqueue(str(tmp_path))
@@ -563,6 +569,7 @@ def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
         assert worker.output.count(f"signal finished {failed.id}") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["object", soak("large")])
 def test_a_value_that_cannot_be_stored_does_not_repeat_its_task(jobs, bare, how):
     with bare.configured(max_attempts=3, backoff=0) as site, site.worker() as worker:
@@ -729,6 +736,7 @@ def test_a_failed_tasks_span_is_an_error_and_names_the_task(jobs, site, db):
     }
 
 
+@pytest.mark.long
 def test_a_fair_queue_limits_the_keys_that_a_function_chooses(bare, jobs, db):
     options = {"key": f"{jobs.__name__}.tenant_of", "fair": {"default": True}, "partitions": 2}
     with bare.configured(**options):
@@ -750,6 +758,7 @@ def test_a_bad_option_for_tenants_is_named(options):
         config.of("default", options).key_function()
 
 
+@pytest.mark.long
 def test_a_subclass_can_have_a_task_class_of_its_own(site):
     class Audited(import_module(f"{FRAMEWORK}.base").Task):
         pass

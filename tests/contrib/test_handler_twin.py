@@ -159,6 +159,7 @@ def redis_url(tmp_path):
         yield url
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loop", ["asyncio", pytest.param("uvloop", marks=pytest.mark.long)])
 @pytest.mark.parametrize("body", BODIES, ids=lambda body: body.__name__)
 def test_a_handler_leaves_what_a_plain_task_leaves(server, request, body, loop):

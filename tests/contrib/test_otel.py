@@ -192,7 +192,6 @@ async def test_instrumenting_twice_makes_each_span_once(traces, db):
     assert len(traces.exporter.get_finished_spans()) == 2
 
 
-@pytest.mark.long
 async def test_the_blocking_client_publishes_in_its_callers_trace(traces, tmp_path):
     def publish(address: str) -> list[str]:
         with sync.connect(address) as db, traces.span("request"):

@@ -233,6 +233,7 @@ def test_cancels_and_reschedules_follow_their_publishes(db, dsn, table, name):
     assert moved.schedule_ts == 3_786_912_000_000
 
 
+@pytest.mark.long
 def test_a_bad_row_is_parked_and_blocks_nothing(db, dsn, table, name):
     with committed(dsn) as sql:
         for number in range(40):
@@ -273,6 +274,7 @@ def test_a_row_without_a_grant_is_parked_but_a_bad_token_parks_nothing(sqlite, t
         assert not _is_refusal(refused.value)
 
 
+@pytest.mark.long
 def test_the_largest_events_are_split_into_batches(db, dsn, table, name):
     with committed(dsn) as sql:
         for letter in "ab":
@@ -283,6 +285,7 @@ def test_the_largest_events_are_split_into_batches(db, dsn, table, name):
     assert [payload[0] for payload in payloads(db, name, 2)] == ["a", "b"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dsn", ["postgresql"], indirect=True)
 def test_a_crash_after_the_send_neither_repeats_nor_hides_a_row(db, dsn, table, name, monkeypatch):
     def crash(*_):
@@ -300,6 +303,7 @@ def test_a_crash_after_the_send_neither_repeats_nor_hides_a_row(db, dsn, table, 
     assert payloads(db, name, 2) == ["sent twice", "commits late"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dsn", ["postgresql"], indirect=True)
 def test_relays_take_turns(db, dsn, table, name):
     with committed(dsn) as sql:
@@ -438,6 +442,7 @@ def test_a_row_can_keep_an_event_or_limit_its_wait(db, dsn, table, name):
     assert db.get(name, "a").schedule_ts <= now_ms() + 3_600_000
 
 
+@pytest.mark.long
 def test_a_burst_that_waited_in_the_table_is_one_burst(db, name, dsn, table, monkeypatch):
     called_ms = now_ms()
     due = {"at": called_ms + 1000}
@@ -454,6 +459,7 @@ def test_a_burst_that_waited_in_the_table_is_one_burst(db, name, dsn, table, mon
     assert [one.payload for one in db.replay(name, by="fired")] == [b"keep a", b"replace c"]
 
 
+@pytest.mark.long
 def test_a_row_can_replace_or_keep_until_the_start(db, name, dsn, table):
     db.create_group(name, "g")
     for options in ({"replace": True, "max_wait": "1h"}, {"replace": True}, {"if_pending": "keep"}):

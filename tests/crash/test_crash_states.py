@@ -28,6 +28,7 @@ def tallies() -> dict[int, Tally]:
     return {number: run_script(number) for number in (2, 3, 4)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("number", [2, 3], ids=["log", "journal"])
 def test_no_crash_state_of_one_script_violates_a_guarantee(number: int) -> None:
     tally = run_script(number)

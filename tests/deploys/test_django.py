@@ -67,6 +67,7 @@ def definition(schedule):
     return record["task"], record["args"], schedule.topic, timing, schedule.overlap
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(4))
 def test_the_schedules_are_those_of_the_living_workers(chronos_node, start, seed):
     rng = Random(seed)

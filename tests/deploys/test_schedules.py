@@ -72,6 +72,7 @@ async def deploy(db, release, models, now):
         del models[name]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(10))
 async def test_the_runs_are_those_of_the_model(autojump_clock, seed):  # noqa: ARG001
     rng = Random(seed)

@@ -42,6 +42,7 @@ def unreachable_parts():
     return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(PACKAGES))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("system", [broker, cluster])
 @pytest.mark.parametrize("life", [connection, group, topic])
 async def test_a_life_cycle_leaves_no_reference_cycle(autojump_clock, system, life):

@@ -23,6 +23,7 @@ def new_faults(program):
     return [one for one in trial(program)[1] if not known_as(one)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(3, range(1, 21)))
 def test_a_node_keeps_the_rules(seed):
     assert new_faults(generate("node", seed)) == []
@@ -66,6 +67,7 @@ def check(mode, steps, workers=(WORKER,), partitions=1, **limits):
 NEWCOMERS = [step for number in range(4) for step in publish(jobs(f"new{number}", 1))]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("partitions", "limits"), [(1, {}), (3, {"key_concurrency": 2})])
 def test_a_new_key_does_not_wait_behind_a_flood(partitions, limits):
     steps = [*publish(jobs("c", 40)), ("wait", 1), *NEWCOMERS]
@@ -76,26 +78,31 @@ def test_partitions_take_turns_for_several_workers():
     check("fair", [*publish(jobs("c", 90)), ("wait", 1), *NEWCOMERS], [WORKER] * 2, partitions=3)
 
 
+@pytest.mark.long
 def test_a_busy_worker_holds_up_no_key_of_a_keyed_group():
     steps = [*publish(jobs("a", 1, 4)), *publish(jobs("b", 9) + jobs("c", 40, 0.03))]
     check("keyed", steps, [WORKER, Consumer("async", {"concurrency": 2})])
 
 
+@pytest.mark.long
 def test_a_worker_that_turns_slow_hands_its_buffer_back():
     flood = [Job(f"a.{number}", "a", 0.2 * (number >= 100)) for number in range(160)]
     check("fair", [*publish(flood), ("wait", 1), *publish(jobs("new", 1))])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "keyed"])
 def test_a_frozen_worker_loses_what_it_has_not_started(mode):
     publishes = [step for key in "abcd" for step in publish(jobs(key, 2))]
     check(mode, [("freeze_consumer", 0, 50), ("wait", 0.05), *publishes], [WORKER] * 2)
 
 
+@pytest.mark.long
 def test_a_call_that_blocks_its_process_keeps_only_its_own_event():
     check("shared", [*publish(jobs("a", 1, 15, "block") + jobs("b", 9, 0.03))], [WORKER] * 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["async", "def", "pull"])
 def test_a_stopped_job_keeps_its_key_until_its_handler_has_ended(kind):
     batch = [Job("a.0", "a", 20, "transact"), Job("a.1", "a", 0.2)]

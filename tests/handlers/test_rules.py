@@ -557,6 +557,7 @@ def test_only_steps_that_have_overlapped_are_a_pair():
     assert ("audit", "backup") in pairs.missing(seen)
 
 
+@pytest.mark.long
 def test_the_generator_uses_every_step_and_every_kind_of_consumer():
     programs = [generate(kind, seed) for kind in KINDS for seed in range(30)]
     assert {step[0] for one in programs for step in one.steps} == {*STEPS, "wait", "reach"}

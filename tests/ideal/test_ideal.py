@@ -46,10 +46,12 @@ def lone_urgent_events():
     return Workload(4, 1, [backlog, topic("resets", [1.5 * n for n in range(20)], 0, priority=1)])
 
 
+@pytest.mark.long
 def test_lone_urgent_events_wait_as_in_the_ideal_queue():
     assert [str(one) for one in compare(lone_urgent_events()) if one.share > 1] == []
 
 
+@pytest.mark.long
 def test_the_comparison_rejects_workers_without_windows(monkeypatch):
     monkeypatch.setattr(Subscription, "share", Member.share)
     assert any(one.share > 1 for one in compare(lone_urgent_events()))

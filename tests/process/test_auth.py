@@ -113,6 +113,7 @@ async def test_users_survive_a_restore_and_no_token_leaks(tmp_path, capsys, monk
         assert [secret for secret in (ADMIN, WRONG, token) if secret.encode() in content] == []
 
 
+@pytest.mark.long
 async def test_a_client_certificate_logs_in_also_after_a_kill(tmp_path):
     pki = Pki(tmp_path / "pki")
     options = ("--http", "off", "--admin-token-file", pki.token_file, *pki.options)

@@ -263,6 +263,7 @@ def test_dead_counts_are_requested_once_without_the_grant(page, site):
     assert len(tallies) == 1
 
 
+@pytest.mark.long
 def test_markup_stays_text(page, site):
     site.db.create_topic("markup")
     fail_events(site.db, "markup", [MARKUP])

@@ -19,6 +19,8 @@ from tests.process.conftest import StartNode
 from tests.tidy.doc_runner import ADDRESS, steps
 from tests.tidy.repository import ROOT, read
 
+pytestmark = pytest.mark.long
+
 EXAMPLES: Final = ROOT / "docs/examples"
 #: The last line that each program prints.
 LAST_WORDS: Final = {

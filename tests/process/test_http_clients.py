@@ -21,8 +21,9 @@ from tests.process.http_support import (
     serving,
 )
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 @needs(shutil.which("curl"), "curl is not installed")
 async def test_the_shell_examples_combine(tmp_path):
     script = block("README.md", "sh", "curl -X PUT") + block("docs/http.md", "sh", "api()")

@@ -18,6 +18,8 @@ from chronosdb.client.cli.exits import Exit
 from chronosdb.wire import partition_for
 from tests.process.harness import NodeProcess
 
+pytestmark = pytest.mark.long
+
 AT = "2040-01-05T09:00:00Z"
 AT_MS = 2_209_366_800_000
 #: One key for each of four partitions.

@@ -97,6 +97,7 @@ async def until_the_loop_was_measured(address: str) -> None:
             _, text = await http_get(address, "/metrics")
 
 
+@pytest.mark.long
 async def test_metrics_match_the_workload_and_the_documentation(start_node: StartNode) -> None:
     address = await tell_a_story(start_node)
     status, text = await http_get(address, "/metrics")

@@ -42,6 +42,7 @@ async def test_without_linux_a_node_serves_metrics_and_says_what_it_lacks(tmp_pa
         assert "asynchronous fsync is unavailable" in node.log_text()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("like_macos")
 def test_without_linux_a_worker_process_ends_when_its_supervisors_pipe_closes():
     program = (

@@ -11,6 +11,8 @@ from chronosdb.client import sync
 from chronosdb.client.cli import completion
 from chronosdb.client.cli.app import run
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory):

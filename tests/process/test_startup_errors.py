@@ -19,6 +19,7 @@ def last_line(error: NodeDied) -> str:
     return str(error).splitlines()[-1]
 
 
+@pytest.mark.long
 async def test_health_and_readiness(start_node: StartNode) -> None:
     address = f"127.0.0.1:{free_port()}"
     await start_node("--http", address)

@@ -16,6 +16,8 @@ from tests.process.conftest import StartNode
 from tests.process.harness import client, consume, events, evidence, now_ms, publish
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
     """Publish batches until one fails, recording the results in the ledger."""
@@ -26,7 +28,6 @@ async def publish_until_refused(db: Client, tally: Ledger, name: str) -> None:
         return
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_a_stop_under_load_loses_nothing(
     start_node: StartNode, number: signal.Signals
@@ -52,7 +53,6 @@ async def test_a_stop_under_load_loses_nothing(
     assert found.events - found.unsettled >= len(tally.acked)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 async def test_repeated_signals_still_give_a_clean_shutdown(
     start_node: StartNode, number: signal.Signals

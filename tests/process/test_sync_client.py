@@ -159,6 +159,7 @@ with connect(sys.argv[1]) as db, db.consume("t", group="g") as events:
 """
 
 
+@pytest.mark.long
 async def test_an_interrupted_wait_loses_no_event(
     server: str,
 ) -> None:
@@ -223,6 +224,7 @@ async def test_closing_the_client_fails_retrying_threads(
     assert {type(error) for error in found} == {ConnectionLost}
 
 
+@pytest.mark.long
 async def test_a_forked_process_can_exit_inherited_with_blocks(
     server: str,
 ) -> None:
@@ -346,6 +348,7 @@ async def test_unread_failures_at_close_replace_only_an_exit(server, kind, raise
     await in_thread(server, work)
 
 
+@pytest.mark.long
 def test_an_iterator_raises_its_error_even_if_the_client_closes_at_its_end(server, monkeypatch):
     leave = _Block.exit
     with connect(server) as db:

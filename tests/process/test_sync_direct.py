@@ -230,6 +230,7 @@ async def test_a_forked_child_drops_a_lent_socket(start_node: StartNode) -> None
     assert await run(start_node, program) == ("", 3)
 
 
+@pytest.mark.long
 def test_threads_never_take_the_same_id() -> None:
     ids = IdGenerator(Seams(now_ms=lambda: 5))
     interval_s = sys.getswitchinterval()
@@ -242,7 +243,6 @@ def test_threads_never_take_the_same_id() -> None:
     assert len(set().union(*parts)) == 40_000
 
 
-@pytest.mark.soak
 async def test_publishes_follow_the_leader(tmp_path: Path, on_loop) -> None:
     cluster = Cluster(tmp_path / "nodes", ("--http", "off"))
 

@@ -8,8 +8,9 @@ import pytest
 
 from tests.process.sync_thread import in_thread
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 async def test_a_blocking_handler_keeps_its_lease_and_exits_without_a_failure(server):
     def work(db, _address):
         db.create_topic("jobs", ack_timeout_ms=1000, max_attempts=1)

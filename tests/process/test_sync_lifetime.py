@@ -7,8 +7,9 @@ import pytest
 from tests.process.conftest import StartNode
 from tests.process.programs import run
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.long
+
 async def test_exit_flushes_open_publishers_and_reports_failures(start_node: StartNode) -> None:
     program = """
         kept = contextlib.ExitStack()
@@ -21,7 +22,6 @@ async def test_exit_flushes_open_publishers_and_reports_failures(start_node: Sta
     assert "including 'lost'" in errors
 
 
-@pytest.mark.long
 async def test_a_forked_child_reconnects_and_leaves_its_parent_intact(
     start_node: StartNode,
 ) -> None:
@@ -41,7 +41,6 @@ async def test_a_forked_child_reconnects_and_leaves_its_parent_intact(
     assert await run(start_node, program) == ("", 3)
 
 
-@pytest.mark.long
 async def test_a_forked_child_does_not_keep_a_dead_member_alive(start_node: StartNode) -> None:
     program = """
         reader, writer = os.pipe()

@@ -23,6 +23,8 @@ from tests.process.harness import TOPIC, NodeProcess, Workers, events, free_port
 from tests.support.pki import Pki
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 async def cli(*words: object) -> int:
     return await trio.to_thread.run_sync(run, list(map(str, words)))
@@ -136,7 +138,6 @@ async def test_workers_use_tls_on_every_port_and_reload(tmp_path: Path) -> None:
         assert await workers.stop() == 0
 
 
-@pytest.mark.long
 async def test_a_client_certificate_replaces_the_token(start_node: StartNode, tmp_path) -> None:
     out = tmp_path / "secure"
     await cli("cluster", "init", "--secure", "--out", out)

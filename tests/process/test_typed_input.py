@@ -16,6 +16,8 @@ from tests.client import typed_program
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, client, events
 
+pytestmark = pytest.mark.long
+
 YEAR_2100_MS = 4_102_444_800_000
 
 
@@ -27,7 +29,6 @@ async def test_a_typed_program_runs_and_its_nack_reason_is_escaped(start_node: S
     assert r"a\nb\x1b[35m" in node.log.read_text()
 
 
-@pytest.mark.long
 async def test_time_options(start_node: StartNode, capsys: pytest.CaptureFixture[str]) -> None:
     node = await start_node()
 
@@ -56,7 +57,6 @@ async def test_time_options(start_node: StartNode, capsys: pytest.CaptureFixture
     assert preview.startswith("2099-12-31T15:00:00.000Z")
 
 
-@pytest.mark.long
 async def test_cancelling_many_events_on_a_terminal_asks_first(start_node: StartNode) -> None:
     node = await start_node()
     script = Path(sys.executable).with_name("chronos")

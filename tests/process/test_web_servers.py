@@ -14,6 +14,8 @@ from tests.process.programs import Program
 from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = ROOT / "docs/examples/web"
 USERS = 16
 
@@ -35,7 +37,6 @@ async def sign_up(port: int) -> None:
             nursery.start_soon(request, user)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "options", soak_after(1, ["--preload --threads 4", "", "-k gevent", "-k gevent --preload"])
 )

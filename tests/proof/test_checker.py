@@ -65,6 +65,7 @@ def test_unchecked_invariants_are_reported() -> None:
     assert console.export_text().count("nothing to check") == len(INVARIANTS)
 
 
+@pytest.mark.long
 async def test_the_real_node_keeps_every_guarantee(clock: MockClock) -> None:
     """A short workload with a power cut exercises the invariants and violates none."""
     sink = io.BytesIO()

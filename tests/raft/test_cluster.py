@@ -69,6 +69,7 @@ def test_a_follower_far_behind_gets_a_snapshot():
     assert cluster.replicas[behind].view == cluster.leader()[1].view
 
 
+@pytest.mark.long
 def test_a_large_snapshot_is_sent_without_blocking_the_leader():
     cluster = elected(compact_entries=20)
     cluster.do(CreateTopic("orders", 1))
@@ -144,6 +145,7 @@ def test_a_timeout_within_a_tick_does_not_bypass_pre_vote(reads):
     assert replica.term == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_crashes_in_any_order_lose_nothing_acknowledged(seed):
     rng = random.Random(seed)

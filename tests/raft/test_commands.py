@@ -18,12 +18,14 @@ from tests.raft.strategies import requests
 GOOD = [SCHEMA, "c", 1, 5, "create_topic", ["orders", 4, {"max_attempts": 3}]]
 
 
+@pytest.mark.long
 @given(requests())
 @settings(max_examples=100, deadline=None)
 def test_a_request_decodes_to_itself(request):
     assert decode(encode(request)) == request
 
 
+@pytest.mark.long
 @given(st.binary(max_size=200))
 @settings(max_examples=200, deadline=None)
 def test_any_bytes_decode_or_are_unsupported(blob):

@@ -82,6 +82,7 @@ def test_entries_that_cannot_be_read_change_nothing(command):
 _lists = st.lists(st.sampled_from("abcd"), min_size=1, max_size=4, unique=True)
 
 
+@pytest.mark.long
 @given(
     st.lists(st.tuples(_lists.map(sorted).map(tuple), st.integers(0, 12)), max_size=12),
     st.integers(0, 12),

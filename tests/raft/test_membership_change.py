@@ -320,6 +320,7 @@ def test_nodes_that_always_tick_late_still_elect_a_leader():
     assert world.leader()[0] != name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_invariants_hold_under_random_faults(seed):
     world = chaos.run(seed, voters=3 if seed % 2 else 5)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ _partitions = st.tuples(st.integers(1, 50), st.integers(0, 50))
 GOLDEN = [("n4", "n1", "n3"), ("n3", "n4", "n1"), ("n1", "n4", "n3"), ("n2", "n4", "n3")]
 
 
+@pytest.mark.long
 @given(_racks, _partitions, st.integers(1, 5))
 @settings(deadline=None)
 def test_replicas_are_distinct_and_independent_of_node_order(racks, where, replicas):
@@ -30,6 +32,7 @@ def test_replicas_are_distinct_and_independent_of_node_order(racks, where, repli
     assert placed == place(*where, sites(dict(reversed(racks.items()))), replicas)
 
 
+@pytest.mark.long
 @given(_racks, _partitions, st.integers(1, 5))
 @settings(deadline=None)
 def test_racks_are_used_evenly(racks, where, replicas):
@@ -41,6 +44,7 @@ def test_racks_are_used_evenly(racks, where, replicas):
             assert max(used.values()) <= used[rack] + 1
 
 
+@pytest.mark.long
 @given(_racks, _partitions, st.integers(1, 5), st.data())
 @settings(deadline=None)
 def test_removing_a_node_moves_only_its_replicas(racks, where, replicas, data):
@@ -51,6 +55,7 @@ def test_removing_a_node_moves_only_its_replicas(racks, where, replicas, data):
     assert before - after <= {gone}
 
 
+@pytest.mark.long
 @given(_racks, _partitions, st.integers(1, 4))
 @settings(deadline=None)
 def test_adding_a_replica_keeps_the_existing_ones(racks, where, replicas):
@@ -58,6 +63,7 @@ def test_adding_a_replica_keeps_the_existing_ones(racks, where, replicas):
     assert place(*where, sites(racks), replicas + 1)[: len(fewer)] == fewer
 
 
+@pytest.mark.long
 @given(_racks, _partitions, st.integers(1, 5), st.data())
 @settings(deadline=None)
 def test_extended_keeps_replicas_and_prefers_unused_racks(racks, where, replicas, data):

@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from chronosdb.raft import CreateTopic, Options
 from chronosdb.wal import OsDisk
 from tests.raft.single import Single
@@ -28,6 +30,7 @@ def main(directory: str) -> None:
         done += 1
 
 
+@pytest.mark.long
 def test_kill_9_loses_nothing_acknowledged(tmp_path):
     rng = random.Random(3)
     acked: set[str] = set()

@@ -63,6 +63,7 @@ def test_a_result_is_durable_when_it_arrives(storage):
     assert "orders" in Single(images[0]).replica.view.topics
 
 
+@pytest.mark.long
 def test_a_thousand_commands_survive_a_power_cut_without_close(storage):
     single = Single(storage)
     for n in range(1_000):

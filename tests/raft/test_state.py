@@ -43,6 +43,7 @@ def _epochs(before: ClusterView, after: ClusterView) -> Iterator[tuple[int, int]
             yield from zip(topic.epochs, later.epochs, strict=True)
 
 
+@pytest.mark.long
 @given(st.lists(requests(), max_size=60), st.data())
 @settings(max_examples=60, deadline=None)
 def test_replicas_agree_across_a_snapshot(log, data):
@@ -58,6 +59,7 @@ def test_replicas_agree_across_a_snapshot(log, data):
     assert msgpack.packb(one.to_plain()) == msgpack.packb(two.to_plain())
 
 
+@pytest.mark.long
 @given(st.lists(requests(), max_size=40))
 @settings(max_examples=60, deadline=None)
 def test_a_repeated_request_gets_its_first_result_and_changes_nothing(log):
@@ -70,6 +72,7 @@ def test_a_repeated_request_gets_its_first_result_and_changes_nothing(log):
         assert state.view is view
 
 
+@pytest.mark.long
 @given(st.lists(requests(), max_size=60))
 @settings(max_examples=60, deadline=None)
 def test_invariants_hold_after_every_command(log):
@@ -266,6 +269,7 @@ def test_the_clock_is_the_highest_command_timestamp(machine):
     assert machine.state.view.topics["b"].created_ms == 500
 
 
+@pytest.mark.long
 def test_the_number_of_topics_is_limited(machine):
     for n in range(limits.TOPICS_MAX):
         assert machine.do(CreateTopic(f"t{n}", 1)).created
@@ -275,6 +279,7 @@ def test_the_number_of_topics_is_limited(machine):
     assert machine.do(CreateTopic("more", 1)).created
 
 
+@pytest.mark.long
 def test_the_number_of_partitions_is_limited(machine):
     for n in range(limits.PARTITIONS_MAX // 1_000):
         assert machine.do(CreateTopic(f"t{n}", 1_000)).created

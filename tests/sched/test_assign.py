@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from itertools import product
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.sched import assign
+
+pytestmark = pytest.mark.long
 
 names = st.lists(st.sampled_from("abcdefg"), unique=True)
 partitions = st.lists(st.integers(0, 30), unique=True)

@@ -25,6 +25,7 @@ rules = st.sampled_from(
 )
 
 
+@pytest.mark.long
 @given(
     rule=rules,
     catch_up=st.sampled_from(["all", "latest", "none"]) | st.integers(0, 400_000),

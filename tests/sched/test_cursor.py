@@ -63,6 +63,7 @@ def test_the_worked_example_of_the_format():
     assert cursor.to_bytes() == bytes.fromhex("010a0202")
 
 
+@pytest.mark.long
 @given(st.binary(max_size=20) | st.binary(max_size=20).map(lambda tail: b"\x01" + tail))
 @settings(max_examples=300)
 def test_arbitrary_bytes_round_trip_or_are_rejected(data):

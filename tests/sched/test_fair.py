@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,7 @@ def filled(keys: list[bytes | None]) -> FairQueue:
     return queue
 
 
+@pytest.mark.long
 @given(
     keys=st.lists(st.sampled_from([None, b"a", b"b", b"c" * 40]), max_size=40),
     purged=st.sets(st.integers(0, 39)),

@@ -371,6 +371,7 @@ def test_retries_of_unequal_attempts_are_separate_grants():
     assert group.take(1, 4, 5, instant(0)) == [Grant(0, 2, 2), Grant(2, 3, 3), Grant(4, 5, 3)]
 
 
+@pytest.mark.long
 def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark():
     group = queue()
     group.take(1, 20_000, 20_000, instant(0))

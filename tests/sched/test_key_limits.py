@@ -120,11 +120,13 @@ def test_exactly_the_keys_below_their_limit_are_served_each_in_order(monkeypatch
         step()
 
 
+@pytest.mark.long
 def test_no_backlog_hides_another_key():
     keys = [*[b"a", b"b"] * 150_000, b"small"]
     assert take(limited_queue(concurrency=1), keys) == [0, 1, 300_000]
 
 
+@pytest.mark.long
 def test_keys_share_the_reads_of_their_tails(monkeypatch):
     monkeypatch.setattr(key_lines, "LINE_MAX", 16)
     keys = [b"%d" % (n % 200) for n in range(8000)]

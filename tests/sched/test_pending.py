@@ -77,6 +77,7 @@ TestPendingSet = PendingSetAgainstSet.TestCase
 TestPendingSet.settings = settings(max_examples=50, stateful_step_count=25, deadline=None)
 
 
+@pytest.mark.long
 @given(st.data())
 @settings(max_examples=100)
 def test_a_changed_byte_or_truncation_is_an_error(data):

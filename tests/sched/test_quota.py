@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,7 @@ _ASKS = st.lists(
 )
 
 
+@pytest.mark.long
 @given(limit=st.integers(1, 8), leaders=st.integers(1, 3), asks=_ASKS)
 def test_the_nodes_can_never_hold_more_leases_than_the_limit(limit, leaders, asks):
     quota = Quota(0, 0)
@@ -28,6 +30,7 @@ def test_the_nodes_can_never_hold_more_leases_than_the_limit(limit, leaders, ask
         assert sum(most.values()) <= limit
 
 
+@pytest.mark.long
 @given(rate=st.sampled_from([0.5, 20, 300]), asks=_ASKS)
 def test_the_nodes_can_never_deliver_more_than_the_rate_and_one_event(rate, asks):
     quota = Quota(0, 0)

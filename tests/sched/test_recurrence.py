@@ -198,6 +198,7 @@ def test_an_expression_that_never_matches_ends():
     assert list(cron("0 0 */20 * 1L").after(0)) == []
 
 
+@pytest.mark.long
 @given(st.text(alphabet="0123456789*/,-#LW MONFRI?", max_size=40) | st.text(max_size=300))
 @settings(max_examples=300, deadline=None)
 def test_any_text_is_an_expression_or_refused(text):

@@ -32,6 +32,7 @@ policies = st.builds(
 )
 
 
+@pytest.mark.long
 @given(policies, st.integers(1, 1 << 70), st.floats(0, 1, exclude_max=True))
 def test_any_attempt_waits_within_jitter_of_the_policy(policy, attempt, unit):
     full = policy.delay_ms(attempt, 0.0)

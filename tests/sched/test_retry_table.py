@@ -57,6 +57,7 @@ def test_the_table_behaves_like_a_dictionary_while_pages_split_and_join(monkeypa
         assert copy.rows().tolist() == before
 
 
+@pytest.mark.long
 def test_a_group_opened_with_a_million_retries_takes_21_bytes_for_each():
     rows = np.ones(1_000_000, RETRY_ROW)
     rows["position"] = np.arange(len(rows))

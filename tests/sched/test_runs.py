@@ -106,6 +106,7 @@ TestRunMap = RunMapAgainstDict.TestCase
 TestRunMap.settings = settings(max_examples=80, stateful_step_count=30, deadline=None)
 
 
+@pytest.mark.long
 @given(st.lists(run, max_size=10))
 def test_a_run_set_is_the_same_in_whatever_order_it_was_filled(runs):
     assert list(RunSet(runs)) == list(RunSet(reversed(runs)))

@@ -57,6 +57,7 @@ def test_the_set_agrees_with_a_list(hidden, start, size):
     assert visible.spans((at, at + 1) for at in inside) == whole
 
 
+@pytest.mark.long
 @given(st.sets(st.integers(0, 99)), st.sets(st.integers(0, 120), min_size=20))
 def test_many_runs_are_joined_like_a_few(hidden, acked):
     visible = without(hidden)
@@ -191,6 +192,7 @@ ACTIONS = (
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [GroupQueue, KeyedQueue, FairQueue])
 @pytest.mark.parametrize("seeds", [range(15), soak(range(15, 400))])
 def test_a_queue_acts_like_its_dense_twin(kind, seeds):

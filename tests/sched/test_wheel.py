@@ -132,6 +132,7 @@ TestWheel = WheelAgainstSortedList.TestCase
 TestWheel.settings = settings(max_examples=70, stateful_step_count=30, deadline=None)
 
 
+@pytest.mark.long
 @given(st.lists(distances, min_size=1, max_size=60))
 @settings(max_examples=60, deadline=None)
 def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues):
@@ -253,6 +254,7 @@ def test_timers_in_a_nested_ring_and_its_tail_expire_in_order():
     assert [keys for [(_, keys)] in fired] == [0, 1, 3, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("batch", "buffered"), [(5, 0), (20, 4096)])
 def test_no_step_moves_more_than_a_tail_and_a_buffer_of_timers(monkeypatch, batch, buffered):
     moved: list[int] = []
@@ -272,6 +274,7 @@ def test_no_step_moves_more_than_a_tail_and_a_buffer_of_timers(monkeypatch, batc
     assert max(moved) <= 120 + buffered
 
 
+@pytest.mark.long
 def test_a_cut_keeps_about_the_requested_number_of_earliest_timers():
     wheel = Wheel(1_700_000_000_000)
     keys = np.arange(1_000_000, dtype=np.int64)
@@ -306,6 +309,7 @@ def test_columns_must_be_int64_and_of_equal_length():
         wheel.insert(np.array([1.0]), np.array([1.0]))
 
 
+@pytest.mark.long
 def test_a_pending_timer_takes_at_most_22_bytes():
     wheel = Wheel(1_700_000_000_000)
     rng = np.random.default_rng(3)

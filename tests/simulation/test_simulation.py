@@ -19,12 +19,14 @@ CLUSTER_SEEDS = (49, 205)
 TROUBLE_S = 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, SEEDS))
 def test_a_standalone_run_has_no_violations(seed: int) -> None:
     """Debug a failure with `python -m tests.simulate --trouble 20 --verbose --seed N`."""
     assert run(seed, trouble_s=TROUBLE_S).violations == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, CLUSTER_SEEDS))
 def test_a_cluster_run_has_no_violations(seed: int) -> None:
     """Debug with `python -m tests.simulate --nodes 3 --trouble 10 --verbose --seed N`."""
@@ -55,6 +57,7 @@ def test_a_run_is_the_same_in_another_process() -> None:
     assert there.stdout.splitlines()[-1] == f"digest {here}"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", soak_after(1, [3, 1]))
 def test_a_keyed_group_keeps_each_key_in_order(nodes: int) -> None:
     assert swarm(6, nodes, 10).groups == (("g0", "keyed", 3),)
@@ -73,6 +76,7 @@ def test_groups_keep_their_controls(nodes: int, seed: int) -> None:
     pytest.fail("no run delivered an event under a limit")
 
 
+@pytest.mark.long
 def test_a_run_that_ends_between_periodic_fsyncs_loses_nothing() -> None:
     assert swarm(108, 1, 10).settings["fsync_interval_ms"] == 2000
     assert run(108, trouble_s=10).violations == ()
@@ -85,6 +89,7 @@ def test_a_node_with_slow_reads_makes_progress(nodes: int, seed: int) -> None:
     assert {"reads slow", "I26 checked"} <= result.faults.keys()
 
 
+@pytest.mark.long
 def test_a_standalone_node_refuses_a_shortened_log() -> None:
     result = run(14, trouble_s=10)
     assert result.violations == ()
@@ -119,6 +124,7 @@ def test_splits_survive_faults(nodes: int, seed: int) -> None:
     assert run(seed, trouble_s=6, nodes=nodes, splits=True).violations == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, range(12)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:

@@ -133,10 +133,12 @@ def test_an_erasure_drops_an_effect_that_waits(how):
     )
 
 
+@pytest.mark.long
 def test_an_erasure_reaches_a_saved_tail():
     check(publish(1, "bob"), step("strand", id="lost", key="ann", number=2), ERASE, nodes=3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("via", ["native", "http"])
 def test_a_waiting_retry_can_be_stopped(via):
     failed = group("keyed"), publish(1), publish(2), RECEIVE, nack(hours=5)
@@ -267,6 +269,7 @@ def test_a_restored_event_has_no_deadline():
     check(debounce(1), cancel, restore, AUDIT, advance(1), debounce(2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", ["native", "http"])
 def test_a_running_event_counts_for_a_new_limit_and_a_new_leader(consumer):
     limit = step("limit_keys", via="native", group="g", concurrency=1, rated=False)
@@ -282,6 +285,7 @@ def test_raising_a_limit_keeps_the_order_of_a_key():
     check(group("fair"), one, RECEIVE, publish(1), publish(2), two)
 
 
+@pytest.mark.long
 def test_expired_events_take_no_room_in_the_line_of_a_limited_key():
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
     run(Program(Settings(), [group("fair", "http"), limit, step("flood", group="g")], small=True))
@@ -314,6 +318,7 @@ def test_a_cancel_reaches_past_an_event_of_its_id_that_has_moved():
     check(group(), *uses, SPLIT, cancel, AUDIT)
 
 
+@pytest.mark.long
 def test_a_split_does_not_multiply_the_gaps_of_a_compaction():
     values = map(publish, range(1, 5))
     compacted = [step("advance", hours=25), step("advance", hours=25)]
@@ -352,6 +357,7 @@ def test_a_race_excuses_no_lost_repeated_or_reordered_timer(offsets):
     assert model.saw_race(0, 2, [2, 0, 1])
 
 
+@pytest.mark.long
 def test_a_brief_pause_keeps_a_run_that_jitter_delays():
     def schedule(verb, **fields):
         return "schedule", {"via": "native", "verb": verb, "name": "s", **fields}

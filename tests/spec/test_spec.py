@@ -16,6 +16,8 @@ from tests.spec.rules import Rules
 from tests.support.soak import soak_after
 from tests.tidy.repository import read
 
+pytestmark = pytest.mark.long
+
 
 def agrees(seed, nodes):
     program, error = explore(seed, nodes)

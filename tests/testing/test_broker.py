@@ -71,6 +71,7 @@ async def test_nothing_is_sent_a_millisecond_before_its_time(chronos_broker, nur
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_waiting_for_an_event_advances_time_automatically(chronos_broker):
     async with chronos_broker.connect() as db:
         await db.create_topic("t")
@@ -239,6 +240,7 @@ async def test_advance_does_not_wait_for_an_unrelated_thread(chronos_broker, nur
     assert chronos_broker.now_ms - before_ms == 3000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("after", [0, 10])
 async def test_advance_waits_for_the_thread_of_a_handler(chronos_broker, after):
     worker = Worker()

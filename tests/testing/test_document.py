@@ -43,6 +43,7 @@ def test_the_examples_pass(tmp_path):
     assert f"{len(BLOCKS)} passed" in done.stdout
 
 
+@pytest.mark.long
 def test_loading_the_plugin_does_not_import_the_node():
     program = (
         "import sys, chronosdb.testing.pytest_plugin;"

@@ -182,6 +182,7 @@ def loggers() -> Iterator[None]:
         logger.disabled = disabled
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("loggers")
 def test_import_contracts_hold(capsys: pytest.CaptureFixture[str]) -> None:
     failed = cli.lint_imports(config_filename=str(ROOT / "pyproject.toml"), cache_dir=None)

@@ -49,6 +49,7 @@ def test_a_moved_module_keeps_its_released_name(name: str) -> None:
     assert import_module(f"chronosdb.wire.{name}") is import_module(f"chronosdb.common.{name}")
 
 
+@pytest.mark.long
 def test_every_module_has_a_docstring() -> None:
     assert [path for path in SOURCES if not ast.get_docstring(ast.parse(read(path)))] == []
 

@@ -22,6 +22,7 @@ def exempt_files() -> set[str]:
     return by_comment | by_config
 
 
+@pytest.mark.long
 def test_only_seams_may_use_banned_apis() -> None:
     assert exempt_files() - set(SEAMS) == set()
 

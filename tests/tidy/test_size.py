@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
+import pytest
+
 from tests.tidy.repository import EVERYTHING, read, statements
 
 FUNCTION_LINES_MAX = 60
@@ -19,6 +21,7 @@ def functions(path: str) -> Iterator[tuple[str, int]]:
             yield f"{path}:{node.lineno} {node.name}", last - body[0].lineno + 1 if body else 0
 
 
+@pytest.mark.long
 def test_no_function_is_too_long() -> None:
     long = dict(item for path in EVERYTHING for item in functions(path))
     assert {name: lines for name, lines in long.items() if lines > FUNCTION_LINES_MAX} == {}

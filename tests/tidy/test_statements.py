@@ -43,6 +43,7 @@ def does_several_things(node: ast.AST) -> bool:
     return assigns_unrelated_values(node) or asserts_several_facts(node)
 
 
+@pytest.mark.long
 def test_each_statement_does_one_thing() -> None:
     found = [
         f"{path}:{node.lineno}"

@@ -19,6 +19,7 @@ TOURS: Final = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", soak_after(1, TOURS))
 def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None:
     runner = DocRunner(tmp_path)

@@ -37,6 +37,7 @@ def read_back(data: bytes, lsn: int) -> Record:
     return decode(header, data[HEADER_BYTES : HEADER_BYTES + n], lsn)
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.lists(drafts, max_size=4), points)
 def test_a_group_reads_back_as_it_was_written(group, start):

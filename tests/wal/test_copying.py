@@ -307,6 +307,7 @@ def test_a_closed_or_read_only_log_rejects_copy(disk):
             log.copy(b"")
 
 
+@pytest.mark.long
 def test_a_full_disk_copies_a_prefix_and_can_resume(leader):
     raw = raw_bytes(leader)
     results = set()

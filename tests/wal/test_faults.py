@@ -90,6 +90,7 @@ def test_the_workload_has_many_fault_points():
     assert 0 < workload.acked <= len(workload.written)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EINTR])
 @pytest.mark.parametrize("power_cut", [False, True])
 def test_an_error_at_any_call_loses_nothing_acknowledged(code, power_cut):
@@ -99,6 +100,7 @@ def test_an_error_at_any_call_loses_nothing_acknowledged(code, power_cut):
         workload.check_recovered(workload.disk)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_a_power_cut_at_any_call_loses_nothing_acknowledged(seed):
     for n, workload, _ in every_call(lambda disk, n: disk.cut_power_at(n)):
@@ -106,6 +108,7 @@ def test_a_power_cut_at_any_call_loses_nothing_acknowledged(seed):
         workload.check_recovered(workload.disk)
 
 
+@pytest.mark.long
 def test_a_second_power_cut_at_any_call_of_recovery_loses_nothing_either():
     for first in range(10, 60, 7):
         workload = Workload(MemoryDisk())

@@ -109,6 +109,7 @@ def test_a_namespace_of_a_namespace_has_both_prefixes(kv):
     assert part.get(b"1") is None
 
 
+@pytest.mark.long
 @given(st.binary(max_size=3), st.binary(max_size=5))
 def test_after_prefix_bounds_all_keys_with_the_prefix(prefix, key):
     stop = after_prefix(prefix)
@@ -124,6 +125,7 @@ batches = st.lists(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(batches, keys, keys)
 def test_a_memory_view_is_a_sorted_dict(batches, start, stop):

@@ -149,6 +149,7 @@ def small_records():
     return log.disk
 
 
+@pytest.mark.long
 def test_no_fault_of_a_packed_file_gives_wrong_bytes_and_one_repair_mends_each(small_records):
     intact = opened(small_records.copy())
     records = list(intact.scan())
@@ -222,6 +223,7 @@ def test_the_scrub_finds_a_damaged_block_that_held_only_zeros():
     scrub(log)
 
 
+@pytest.mark.long
 def test_every_crash_state_of_packing_and_truncating_is_whole(plain):
     tally = Tally()
     allowed = [BODIES, THINNED]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from chronosdb.wal import LogOptions, OsDisk
 from tests.wal.logs import concurrent_readers, drafts, open_log
 
@@ -18,6 +20,7 @@ OPTIONS = LogOptions(
 GROUPS = 150
 
 
+@pytest.mark.long
 def test_concurrent_reads_during_segment_rolls(tmp_path):
     log = open_log(OsDisk(), OPTIONS, directory=str(tmp_path))
 

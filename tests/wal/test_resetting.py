@@ -130,6 +130,7 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
     raise AssertionError("the reset never ends")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", STARTS)
 def test_every_state_after_a_power_cut_is_the_old_or_new_log(disk, start):
     log = old_log(disk)

@@ -105,6 +105,7 @@ def test_written_end_follows_the_last_nonzero_byte():
         assert reader.written_end(100, 1000, CHUNK) == at + 1
 
 
+@pytest.mark.long
 @given(
     lsn=st.sampled_from([0, 1, 300, 65_530, 65_536, 65_537, 1 << 24]),
     length=st.integers(1, 200),

@@ -111,6 +111,7 @@ def test_an_emergency_leaves_the_floor_free():
     assert records_of(open_log(disk, options)) == records
 
 
+@pytest.mark.long
 def test_a_full_disk_at_any_size_never_harms_the_log():
     options = LogOptions(
         segment_bytes=700,

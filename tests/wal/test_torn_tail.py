@@ -59,6 +59,7 @@ def test_a_last_group_with_any_flipped_byte_leaves_a_prefix():
         assert log.recovery.torn_bytes > 0
 
 
+@pytest.mark.long
 def test_any_flipped_byte_in_a_closed_log_is_reported(disk, log):
     grow(log, groups=3)
     log.close()
@@ -73,6 +74,7 @@ def test_any_flipped_byte_in_a_closed_log_is_reported(disk, log):
         assert bad.read_file(PATH) == before, "opening a corrupt log changed it"
 
 
+@pytest.mark.long
 def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read(disk, log):
     records = grow(log, groups=12)
     log.close()

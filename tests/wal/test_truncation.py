@@ -62,6 +62,7 @@ def check_lookups(log: Log, records: list[Record]) -> None:
         assert log.at_time(record.ts_ms).ts_ms == record.ts_ms
 
 
+@pytest.mark.long
 def test_truncate_at_any_record_and_append(disk):
     log = open_log(disk)
     records = grow(log, groups=30)
@@ -257,6 +258,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
     raise AssertionError("truncation never ends")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lsn", [0, 84 * 30, 84 * 63, 84 * 85, 84 * 92])
 def test_every_state_after_a_power_cut_is_the_old_or_truncated_log(disk, lsn):
     log, written = unsynced_log(disk, lsn)
@@ -284,6 +286,7 @@ def test_every_state_after_a_power_cut_is_the_old_or_truncated_log(disk, lsn):
     assert tally.states > 40
 
 
+@pytest.mark.long
 def test_truncation_survives_a_second_crash_during_recovery():
     lsn = 84 * 30
     for first in range(4, 14):
@@ -378,6 +381,7 @@ def test_an_index_rebuilt_before_truncation_is_not_stored(disk, log):
     check_lookups(again, written)
 
 
+@pytest.mark.long
 def test_concurrent_reads_below_the_truncation_point(tmp_path):
     log = open_log(OsDisk(), SMALL, directory=str(tmp_path))
     kept = grow(log, groups=15)

@@ -40,6 +40,7 @@ def expiry_of(row: Row) -> bytes:
     return b"" if row.expires_ms is None else row.expires_ms.to_bytes(8, "little", signed=True)
 
 
+@pytest.mark.long
 @given(ROW_LISTS)
 def test_all_fields_round_trip(rows: list[Row]) -> None:
     batch = EventBatch(encode_batch(rows))
@@ -51,12 +52,14 @@ def test_all_fields_round_trip(rows: list[Row]) -> None:
     assert bool(batch.expiry_len) is any(row.expires_ms is not None for row in rows)
 
 
+@pytest.mark.long
 @given(ROW_LISTS)
 def test_an_event_without_a_key_has_none(rows: list[Row]) -> None:
     batch = EventBatch(encode_batch(rows))
     assert [batch.key(i) for i in range(batch.count)] == [row.key or None for row in rows]
 
 
+@pytest.mark.long
 @given(st.lists(BATCHES, min_size=1, max_size=4), st.data())
 def test_a_builder_joins_slices_as_if_encoded_together(
     batches: list[EventBatch], data: st.DataObject
@@ -74,6 +77,7 @@ def test_a_builder_joins_slices_as_if_encoded_together(
     assert builder.nbytes == len(built)
 
 
+@pytest.mark.long
 @given(BATCHES, st.data())
 def test_select_keeps_the_chosen_events(batch: EventBatch, data: st.DataObject) -> None:
     indices = data.draw(st.lists(st.integers(0, batch.count - 1), min_size=1, max_size=5))
@@ -81,6 +85,7 @@ def test_select_keeps_the_chosen_events(batch: EventBatch, data: st.DataObject) 
     assert rows_of(batch.select(indices)) == [rows[i] for i in indices]
 
 
+@pytest.mark.long
 @given(BATCHES)
 def test_replacing_due_times_changes_nothing_else(batch: EventBatch) -> None:
     changed = batch.with_due(array("q", range(batch.count)).tobytes())
@@ -107,6 +112,7 @@ def test_hostile_bytes_are_refused_or_fully_readable(raw: bytes) -> None:
     assert encode_batch(rows_of(batch)) == raw
 
 
+@pytest.mark.long
 @given(BATCHES, st.data())
 def test_corrupt_batch_is_rejected_or_fully_readable(
     batch: EventBatch, data: st.DataObject

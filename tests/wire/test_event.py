@@ -46,6 +46,7 @@ def test_event_at_the_limits_is_accepted() -> None:
     assert Event(payload=b"", schedule_ts=MIN_TIME_MS).schedule_ts == MIN_TIME_MS
 
 
+@pytest.mark.long
 @given(st.datetimes(timezones=st.timezones()))
 def test_a_datetime_rounds_up_to_the_millisecond(at: dt.datetime) -> None:
     exact_us = (at - dt.datetime(1970, 1, 1, tzinfo=dt.UTC)) // dt.timedelta(microseconds=1)

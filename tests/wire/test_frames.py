@@ -14,6 +14,7 @@ def drain(decoder: FrameDecoder) -> list[bytes]:
     return list(iter(decoder.next_frame, None))
 
 
+@pytest.mark.long
 @given(st.lists(st.binary(min_size=1, max_size=20), max_size=8), st.data())
 def test_frames_round_trip_however_the_stream_is_split(
     bodies: list[bytes], data: st.DataObject

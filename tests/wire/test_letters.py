@@ -22,6 +22,7 @@ values = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(
 nested = st.recursive(values, lambda inner: st.lists(inner, max_size=3), max_leaves=5)
 
 
+@pytest.mark.long
 @given(st.dictionaries(names, nested, max_size=8), st.integers(1, 3))
 def test_headers_round_trip(headers: dict[str, object], times: int) -> None:
     """Covers colliding names and events that are dead-lettered repeatedly."""

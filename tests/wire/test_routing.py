@@ -26,6 +26,7 @@ def test_golden_vectors(
     assert partition_for(key, message_id, partitions) == expected
 
 
+@pytest.mark.long
 @given(st.none() | st.binary(min_size=1), st.binary(min_size=1), st.integers(1, 1024))
 def test_key_determines_the_partition(
     key: bytes | None, message_id: bytes, partitions: int
@@ -36,6 +37,7 @@ def test_key_determines_the_partition(
         assert found == partition_for(key, b"another", partitions)
 
 
+@pytest.mark.long
 @given(st.binary(min_size=1, max_size=40), st.integers(1, 1024))
 def test_the_likely_partitions_include_that_of_a_kafka_client(key: bytes, count: int) -> None:
     everywhere = list(range(count))

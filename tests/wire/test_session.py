@@ -32,12 +32,14 @@ def carry(sender: Session, receiver: Session, message: m.Message) -> m.Message |
     return receiver.next_message()
 
 
+@pytest.mark.long
 @given(FROM_CLIENT)
 def test_client_messages_round_trip(message: m.Message) -> None:
     client, server = pair()
     assert carry(client, server, message) == message
 
 
+@pytest.mark.long
 @given(FROM_SERVER)
 def test_node_messages_round_trip(message: m.Message) -> None:
     client, server = pair()
@@ -166,6 +168,7 @@ NEARLY = st.tuples(FROM_CLIENT.map(m.encode), st.integers(0, 60), st.integers(0,
 )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", Role)
 @given(HOSTILE | NEARLY)
 def test_hostile_frames_give_a_message_or_a_protocol_error(role: Role, body: bytes) -> None:

@@ -24,12 +24,14 @@ ROWS = st.builds(
 ROW = Row(b"id", 5, b"key", b"meta", b"payload")
 
 
+@pytest.mark.long
 @given(ROWS, st.none() | st.integers(0, 9))
 def test_both_encoders_give_the_same_bytes(row, expires_ms):
     row = row._replace(expires_ms=expires_ms)
     assert encode_single(row) == encode_batch([row])
 
 
+@pytest.mark.long
 @given(st.lists(ROWS, min_size=1, max_size=4))
 def test_joined_events_equal_a_batch_of_them(rows):
     events = [event for row in rows if (event := single_event(encode_batch([row])))]

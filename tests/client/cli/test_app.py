@@ -22,6 +22,7 @@ from chronosdb.node.configuration.setting_sources import COMMAND_VARIABLES
 CHRONOS = str(Path(sys.executable).parent / "chronos")
 
 
+@pytest.mark.long
 def test_help_lists_commands_of_every_package(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["--help"]) == Exit.OK
     out = capsys.readouterr().out
@@ -29,6 +30,7 @@ def test_help_lists_commands_of_every_package(capsys: pytest.CaptureFixture[str]
         assert f"\n  {name} " in out
 
 
+@pytest.mark.long
 def test_no_arguments_print_help_but_a_group_needs_a_subcommand(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -82,6 +84,7 @@ def test_the_node_ignores_cli_environment_variables() -> None:
     assert ours - shared == COMMAND_VARIABLES - {"CHRONOS_CONFIG", "CHRONOS_TOKEN"}
 
 
+@pytest.mark.long
 def test_an_unreachable_node_prints_one_error_line() -> None:
     argv = [CHRONOS, "--server", "127.0.0.1:1", "--timeout", "0.2", "topic", "list"]
     done = subprocess.run(argv, capture_output=True, text=True, check=False, timeout=30)
@@ -91,6 +94,7 @@ def test_an_unreachable_node_prints_one_error_line() -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.long
 def test_a_closed_pipe_is_silent() -> None:
     reader, writer = os.pipe()
     os.close(reader)
@@ -102,6 +106,7 @@ def test_a_closed_pipe_is_silent() -> None:
     assert done.stderr == b""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("closed", "argv", "code", "message"),
     [

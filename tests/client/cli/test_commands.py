@@ -223,6 +223,7 @@ def acked(chronos) -> int:
     return 5 - group["lag"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("five")
 def test_consume_prints_and_acks_until_idle(chronos, monkeypatch) -> None:
     next_batch = consume._next_batch
@@ -263,6 +264,7 @@ def test_consume_stops_at_the_count(chronos, broker) -> None:
     assert broker.options == {"group": "g", "credits": 3, "mode": "ordered", "start": "earliest"}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("five")
 def test_consume_with_no_ack_requests_all_credits_and_acks_nothing(chronos, broker) -> None:
     argv = ["consume", "orders", "--group", "g", "--no-ack", "--count", "5"]
@@ -271,6 +273,7 @@ def test_consume_with_no_ack_requests_all_credits_and_acks_nothing(chronos, brok
     assert broker.options == {"group": "g", "credits": 5, "mode": "shared", "start": 1000}
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("five")
 def test_consume_does_not_ack_unwritten_events(chronos, monkeypatch) -> None:
     with monkeypatch.context() as patch:

@@ -60,6 +60,7 @@ def test_conflicting_lines_are_reported_in_order_with_few_requests(
     assert node.requests < 10
 
 
+@pytest.mark.long
 async def test_a_buffered_publisher_finds_conflicts_with_few_requests() -> None:
     """If two events share an id, the first one is stored."""
     node = Counted()

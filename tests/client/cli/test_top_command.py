@@ -58,6 +58,7 @@ def test_incomplete_upcoming_counts_are_shown_as_lower_bounds(
     assert row[-1] == bars.ljust(20)
 
 
+@pytest.mark.long
 def test_top_retries_during_an_outage_unless_once_is_set(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -71,6 +72,7 @@ def test_top_retries_during_an_outage_unless_once_is_set(
     assert run((*words, "--once"), connect=node.connect) is Exit.TRY_AGAIN
 
 
+@pytest.mark.long
 def test_the_screen_keeps_the_last_sample_during_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: list[tuple[str, int]] = []
 

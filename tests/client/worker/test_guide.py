@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
 
 
+@pytest.mark.long
 async def test_the_guide_passes_its_own_test(chronos_broker) -> None:
     names = {"__name__": __name__}
     for step in steps(read("docs/workers.md")):

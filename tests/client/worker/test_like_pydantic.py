@@ -137,6 +137,7 @@ def check(seed):
     return expected is not None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", soak_after(1, range(0, 5000, 200)))
 def test_a_handler_gets_what_pydantic_gives_and_can_publish_it_again(first):
     valid = sum(map(check, range(first, first + 200)))

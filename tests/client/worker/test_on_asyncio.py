@@ -139,6 +139,7 @@ def test_this_version_of_anyio_lets_a_scope_adopt_tasks():
     assert asyncio.run(main())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ENDINGS)
 @on_asyncio
 async def test_a_call_is_cancelled_once(scene, how, caplog):
@@ -446,6 +447,7 @@ async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stoppe
             await scene.run
 
 
+@pytest.mark.long
 def test_a_call_cleans_up_when_asyncio_cancels_all_tasks(scene):
     requests = []
 

@@ -50,6 +50,7 @@ async def keep_busy(db, calls: int, seconds: float = 1) -> None:
     await trio.sleep(0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 4])
 async def test_a_backlog_runs_in_order_of_priority_within_the_limit(db, concurrency):
     calls = Calls(concurrency)
@@ -72,6 +73,7 @@ async def test_equal_priorities_take_turns(db):
     assert calls.started[1:] == ["mid", "other"] * 3
 
 
+@pytest.mark.long
 async def test_a_long_wait_uses_no_attempt_and_keeps_the_order(db):
     calls = Calls(1)
     async with calls.worker.running(db):
@@ -82,6 +84,7 @@ async def test_a_long_wait_uses_no_attempt_and_keeps_the_order(db):
     assert calls.started == ["low", "high", "mid"]
 
 
+@pytest.mark.long
 async def test_an_event_that_waits_for_a_turn_moves_to_an_idle_worker(db):
     busy = Calls(1)
     idle = Calls(1)

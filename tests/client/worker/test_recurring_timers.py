@@ -6,6 +6,8 @@ import datetime as dt
 import runpy
 from zoneinfo import ZoneInfo
 
+import pytest
+
 from chronosdb.testing import Broker
 from tests.tidy.repository import ROOT
 
@@ -13,6 +15,7 @@ START = dt.datetime(2027, 3, 25, tzinfo=dt.UTC)
 BERLIN = ZoneInfo("Europe/Berlin")
 
 
+@pytest.mark.long
 async def test_timers_keep_local_time_through_clock_changes_crashes_and_outages(
     autojump_clock,
 ) -> None:

@@ -126,6 +126,7 @@ class Generator:
         return self.record(depth, depth > 1, define, unvalidated)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", soak_after(3, range(0, 500, 100)))
 def test_a_handler_gets_what_was_published_unless_it_breaks_a_constraint(first):
     for seed in range(first, first + 100):

@@ -20,6 +20,7 @@ def unblock():
     event.set()
 
 
+@pytest.mark.long
 async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, caplog) -> None:
     handled = []
 
@@ -39,6 +40,7 @@ async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, ca
     assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 0.2 s"])
 
 
+@pytest.mark.long
 async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -> None:
     calls = []
 
@@ -124,6 +126,7 @@ async def test_middleware_sees_a_timeout_and_cannot_make_it_a_success(db, instea
     assert instead or "in ask_the_bank" in caplog.text
 
 
+@pytest.mark.long
 async def test_def_middleware_sees_a_late_return_as_a_timeout(db, unblock) -> None:
     failed = threading.Event()
     worker = worker_of(lambda: unblock.wait(30), timeout=0.1)
@@ -170,6 +173,7 @@ async def test_a_stall_past_the_ack_timeout_repeats_nothing(db, autojump_clock) 
     assert await outcome(db) == (0, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("concurrency", [1, 6])
 async def test_the_buffer_is_bounded_in_bytes_without_limiting_concurrency(db, concurrency) -> None:
     async def handle() -> None:
@@ -207,6 +211,7 @@ async def test_whatever_a_handler_raises_uses_an_attempt(db, kind, error) -> Non
     assert reason.endswith(": x")
 
 
+@pytest.mark.long
 async def test_a_strict_call_that_timed_out_keeps_the_place_of_its_key(db, unblock) -> None:
     calls = []
 

@@ -136,6 +136,7 @@ async def test_the_end_of_the_grace_period_is_not_a_failure(db) -> None:
     assert await outcome(db) == (1, [])
 
 
+@pytest.mark.long
 async def test_a_worker_outlives_an_outage(db, chronos_broker) -> None:
     async def handle() -> None:
         await trio.sleep(1)
@@ -175,6 +176,7 @@ async def test_an_undecodable_payload_is_a_dead_letter(db, chronos_broker, paylo
     assert len(chronos_broker.deliveries) == 1
 
 
+@pytest.mark.long
 async def test_advancing_the_clock_waits_for_threads(db, chronos_broker) -> None:
     def handle(event: SyncDelivery, client: SyncClient) -> None:
         time.sleep(0.02)

@@ -103,6 +103,7 @@ async def test_a_request_that_opens_a_partition_is_authorized_once(autojump_cloc
         assert policy.calls == ["administer topic t", "publish topic t"]
 
 
+@pytest.mark.long
 async def test_listings_and_statistics_are_filtered(autojump_clock):
     async with topic_broker(autojump_clock) as (node, admin):
         await admin.create_topic("secret")

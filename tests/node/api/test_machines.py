@@ -10,6 +10,8 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import ChangeVoters
 from tests.support.in_cluster import unstarted_cluster
 
+pytestmark = pytest.mark.long
+
 
 @asynccontextmanager
 async def machines(_clock):

@@ -230,6 +230,7 @@ async def test_a_node_of_the_previous_release_refuses_clearly(autojump_clock):
                 await db.update_topic("t", protected=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [5000, soak(100_000)])
 async def test_a_failover_during_a_restore_loses_and_repeats_nothing(clock, count):
     names = [f"{n:06}" for n in range(count + count // 10)]

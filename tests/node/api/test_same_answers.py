@@ -110,6 +110,7 @@ async def in_transaction(site, topic, message_id, key, at):
 ENTRANCES = (in_python, over_http, in_transaction)
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_change_by_id_reaches_the_same_events(clock, start):
     async with start(clock) as site:
@@ -127,6 +128,7 @@ async def test_a_change_by_id_reaches_the_same_events(clock, start):
                     assert (moved, cancelled) == expected, message_id
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_lookup_by_id_finds_the_same_event(clock, start):
     async with start(clock) as site:
@@ -144,6 +146,7 @@ async def test_a_lookup_by_id_finds_the_same_event(clock, start):
                 assert event.offset == answer["offset"]
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_search_by_key_finds_the_same_events(clock, start):
     async with start(clock) as site:
@@ -188,6 +191,7 @@ async def test_a_bad_change_gets_the_same_error(*, clock, topic, message_id, key
         assert await site.keys("e") == {A}
 
 
+@pytest.mark.long
 async def test_a_transaction_commits_and_warns_if_it_cannot_search(clock, caplog):
     async with clustered(clock) as site:
         await site.db.create_topic("single", PARTITIONS, replication=1)
@@ -204,6 +208,7 @@ async def test_a_transaction_commits_and_warns_if_it_cannot_search(clock, caplog
         assert (await site.db.get("single", "e", key=A)).state == "cancelled"
 
 
+@pytest.mark.long
 async def test_a_replay_of_a_key_follows_a_java_producer_in_a_wide_topic(clock):
     async with kafka_broker(clock, partitions=70) as (_, db, kafka):
         [java] = likely_partitions(b"k", 70) - {partition_for(b"k", b"", 70)}

@@ -70,12 +70,14 @@ async def test_event_operations_on_a_standalone_node(autojump_clock):
         await check_event_operations(session, 0)
 
 
+@pytest.mark.long
 async def test_local_and_forwarded_operations_give_the_same_results(nodes):
     topic = await nodes.topic(max_pending=3)
     await check_event_operations(session_on(nodes[topic.leaders[0]]), 0)
     await check_event_operations(session_not_on(nodes, topic.leaders[1]), 1)
 
 
+@pytest.mark.long
 async def test_a_forwarded_publish_can_be_retried_after_a_failover(nodes):
     leader = (await nodes.topic()).leaders[0]
     session = session_not_on(nodes, leader)
@@ -90,6 +92,7 @@ async def test_a_forwarded_publish_can_be_retried_after_a_failover(nodes):
     assert result == PublishResult([0, 1], [True, False], ["pending", None])
 
 
+@pytest.mark.long
 async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autojump_clock):
     async with mixed(autojump_clock, old=["n2"]) as nodes:
         leader = (await nodes.topic()).leaders[0]

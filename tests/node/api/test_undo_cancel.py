@@ -70,6 +70,7 @@ async def test_a_cancel_without_an_id_does_not_restore_everything(clock):
                 await db.restore_cancelled("t", cancel_id=await cancel_all(db))
 
 
+@pytest.mark.long
 @http_api.everywhere
 async def test_a_cancel_is_undone_over_http(clock, start):
     async with start(clock) as (api, _):

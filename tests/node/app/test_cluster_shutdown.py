@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import pytest
 import trio
 from trio.testing import MockClock
 
 from chronosdb.wire.errors import Overloaded
 from tests.support.in_cluster import cluster
+
+pytestmark = pytest.mark.long
 
 
 async def test_a_node_can_stop_while_opening_new_replicas(clock: MockClock) -> None:

@@ -1,8 +1,10 @@
 """The condition behind `/in-sync`."""
 
+import pytest
 import trio
 
 
+@pytest.mark.long
 async def test_a_node_is_in_sync_only_after_it_has_caught_up(nodes):
     await nodes.topic(replication=3)
     await nodes["n3"].kill()

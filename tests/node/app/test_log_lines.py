@@ -76,6 +76,7 @@ async def test_a_full_disk_and_its_recovery_are_logged_once(
         ]
 
 
+@pytest.mark.long
 async def test_failed_checkpoints_are_logged_once_each_time_the_disk_fills(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

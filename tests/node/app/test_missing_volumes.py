@@ -75,6 +75,7 @@ async def test_a_former_peer_does_not_stop_a_cluster_that_is_new_on_purpose(cloc
         assert nodes["n1"].serves
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("bootstrap", "serving"), [("majority", 2), ("all", 0)])
 async def test_two_empty_nodes_found_a_cluster_only_by_majority(clock, bootstrap, serving):
     async with cluster(clock, bootstrap=bootstrap) as nodes:
@@ -89,6 +90,7 @@ async def test_two_empty_nodes_found_a_cluster_only_by_majority(clock, bootstrap
             await node.kill()
 
 
+@pytest.mark.long
 async def test_nodes_with_data_need_only_a_majority(clock):
     async with cluster(clock, bootstrap="all") as nodes:
         await nodes["n1"].kill()

@@ -83,6 +83,7 @@ async def rejoin(_: Broker, checker: CheckingClient, __: Random) -> None:
 ACTIONS = [publish] * 6 + [consume] * 8 + [crash, restart, set_clock, rejoin]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(4, range(SEEDS)))
 async def test_random_scenarios_keep_the_guarantees(clock: MockClock, seed: int) -> None:
     rng = Random(seed)

@@ -24,6 +24,7 @@ async def workers(_clock, **settings):
             yield nodes, db
 
 
+@pytest.mark.long
 async def test_workers_wait_out_a_full_disk(autojump_clock):
     async with workers(autojump_clock, lease_ms=30_000) as (nodes, db):
         await db.publish("t", b"", after="1d")

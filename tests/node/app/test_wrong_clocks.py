@@ -62,6 +62,7 @@ async def publish(db, *names, **options):
     return [(await db.publish("t", b"", message_id=name, **options)).duplicate for name in names]
 
 
+@pytest.mark.long
 async def test_a_leader_ignores_a_step_that_the_others_do_not_make(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         [leader] = (await nodes.topic("t", 1)).leaders
@@ -75,6 +76,7 @@ async def test_a_leader_ignores_a_step_that_the_others_do_not_make(clock):
             assert "ignores it" in notice.message
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("voters_up", [2, 3])
 async def test_a_node_that_boots_with_a_wrong_clock_takes_the_voters_time(clock, voters_up):
     async with cluster(clock) as nodes, nodes.library() as db:
@@ -89,6 +91,7 @@ async def test_a_node_that_boots_with_a_wrong_clock_takes_the_voters_time(clock,
         assert await db.count_pending("t") == 1
 
 
+@pytest.mark.long
 async def test_a_step_of_all_clocks_is_followed(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
@@ -97,6 +100,7 @@ async def test_a_step_of_all_clocks_is_followed(clock):
             assert await db.count_pending("t") == 0
 
 
+@pytest.mark.long
 async def test_schedules_go_on_when_the_clock_of_their_node_is_wrong(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
@@ -364,6 +368,7 @@ async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_correct
         assert 14_900 < await delay_at(paused, nodes[leader]) < 16_000
 
 
+@pytest.mark.long
 async def test_a_kafka_delay_counts_from_the_majoritys_time(clock):
     async with kafka_cluster(clock, **HOLD) as nodes:
         leader = nodes[nodes.any.view.topics["t"].leaders[0]]
@@ -384,6 +389,7 @@ async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):
         assert nodes["n1"].mode._env.clock.now_ms() == nodes["n2"].mode._env.clock.now_ms()
 
 
+@pytest.mark.long
 async def test_a_hold_outlasts_a_step_that_all_nodes_make(clock):
     async with cluster(clock, **HOLD) as nodes, nodes.library() as db:
         await nodes.topic("t", 1)
@@ -393,6 +399,7 @@ async def test_a_hold_outlasts_a_step_that_all_nodes_make(clock):
             assert await db.count_pending("t") == 1
 
 
+@pytest.mark.long
 async def test_a_node_whose_time_differs_from_the_majoritys_does_not_lead(clock):
     async with cluster(clock, **HOLD) as nodes:
         [leader] = (await nodes.topic("t", 1)).leaders

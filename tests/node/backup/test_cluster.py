@@ -61,6 +61,7 @@ async def lose_cluster(nodes):
     return expected
 
 
+@pytest.mark.long
 async def test_a_backup_follows_a_failover_and_restores_on_a_standalone_node(autojump_clock):
     vault = Vault()
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
@@ -75,6 +76,7 @@ async def test_a_backup_follows_a_failover_and_restores_on_a_standalone_node(aut
         assert await pending(new) == expected
 
 
+@pytest.mark.long
 async def test_a_restored_cluster_is_replicated_from_its_first_start(autojump_clock):
     async with source(autojump_clock, 4) as (_, db, vault):
         await publish(db, "acked", due_ms=START_MS)
@@ -124,6 +126,7 @@ async def test_nodes_restored_from_different_backups_form_no_cluster(autojump_cl
         assert nodes.running == []
 
 
+@pytest.mark.long
 async def test_a_recovered_node_serves_expels_old_members_and_grows_again(nodes):
     expected = await lose_cluster(nodes)
     plan = recover_node(nodes["n1"])
@@ -146,6 +149,7 @@ async def test_a_recovered_node_serves_expels_old_members_and_grows_again(nodes)
         assert await pending(db) == expected
 
 
+@pytest.mark.long
 async def test_a_survivor_that_lost_a_log_serves_the_rest(nodes):
     expected = await lose_cluster(nodes)
     node = nodes["n1"]

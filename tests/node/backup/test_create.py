@@ -58,6 +58,7 @@ async def test_small_chunks_are_merged(autojump_clock, monkeypatch):
             assert await pending(new) == await pending(db)
 
 
+@pytest.mark.long
 async def test_metadata_and_records_larger_than_a_page_or_segment(autojump_clock, monkeypatch):
     async with source(autojump_clock) as (_, db, vault):
         await publish(db, "huge", 2, size=3_000_000)

@@ -71,6 +71,7 @@ async def test_create_refuses_a_directory_with_other_files(autojump_clock):
         assert files(vault.disk) == {"/backup/notes": b"mine"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_create_survives_a_fault_at_every_disk_call(autojump_clock, fault):
     async with source(autojump_clock, 1) as (_, db, vault):
@@ -128,6 +129,7 @@ async def test_an_interrupted_backup_resumes(autojump_clock, monkeypatch):
         assert done.copied_bytes == done.manifest.logs[1].end.lsn
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_a_node_never_starts_on_half_a_restore(autojump_clock, fault):
     async with source(autojump_clock, 1) as (_, db, vault):

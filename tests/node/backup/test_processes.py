@@ -12,6 +12,7 @@ async def test_a_backup_taken_under_load_restores_event_by_event(tmp_path):
     assert report["events_checked"] >= 3 * BATCH
 
 
+@pytest.mark.long
 async def test_recover_leaves_a_foreign_directory_alone(tmp_path):
     done = await chronos("cluster", "recover", "--data-dir", str(tmp_path), "--yes")
     assert done.code == 1

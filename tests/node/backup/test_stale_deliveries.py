@@ -122,6 +122,7 @@ async def test_accepting_a_loss_voids_receipts(clock):
         assert not await is_accepted(node, receipt)
 
 
+@pytest.mark.long
 async def test_a_recovery_voids_receipts(nodes):
     await nodes.topic("t", 1)
     survivor = nodes["n1"]
@@ -135,6 +136,7 @@ async def test_a_recovery_voids_receipts(nodes):
     assert not await is_accepted(survivor, receipt)
 
 
+@pytest.mark.long
 async def test_an_unclean_election_voids_receipts(clock):
     async with cluster(clock, "n1") as nodes, nodes.library() as db:
         node = nodes["n1"]

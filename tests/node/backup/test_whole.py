@@ -118,6 +118,7 @@ async def test_an_incomplete_backup_does_not_count_as_kept(autojump_clock, monke
         assert (await vault.create(db, keep=2)).pruned == [1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("names", [["m1"], ["m1", "m2", "m3"]])
 async def test_the_rest_of_an_incomplete_backup_is_restored(autojump_clock, monkeypatch, names):
     async with source(autojump_clock, 1) as (node, db, vault):
@@ -142,6 +143,7 @@ async def test_the_rest_of_an_incomplete_backup_is_restored(autojump_clock, monk
             assert verify_backups(later.repository) == {1: []}
 
 
+@pytest.mark.long
 async def test_a_backup_waits_for_an_event_that_only_the_leader_has(autojump_clock):
     async with cluster(autojump_clock, lease_ms=30_000) as nodes, nodes.library() as db:
         await db.create_topic("t", acks="leader")

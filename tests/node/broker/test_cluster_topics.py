@@ -43,6 +43,7 @@ async def publish(client: RawClient, info: TopicInfo, *ids: str) -> None:
     await client.publish(*map(event, ids), topic=info.name)
 
 
+@pytest.mark.long
 async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(nodes) -> None:
     info = await nodes.topic(partitions=6)
     assert {frozenset(replicas) for replicas in info.replicas} == {frozenset(NAMES)}
@@ -55,6 +56,7 @@ async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(node
     assert len({reply.version for reply in replies}) == 1
 
 
+@pytest.mark.long
 async def test_a_topic_is_usable_as_soon_as_it_is_created(nodes) -> None:
     for number in range(5):
         name = f"t{number}"
@@ -67,6 +69,7 @@ async def test_a_topic_is_usable_as_soon_as_it_is_created(nodes) -> None:
         await client.close()
 
 
+@pytest.mark.long
 async def test_a_node_that_does_not_lead_names_the_one_that_does(nodes) -> None:
     info = await nodes.topic(partitions=1)
     client = await other_than(nodes, info.leaders[0]).connect()
@@ -88,6 +91,7 @@ async def test_impossible_replication_settings_are_rejected(nodes) -> None:
         await client.call(m.DescribeTopic, "t")
 
 
+@pytest.mark.long
 async def test_creating_an_identical_topic_succeeds_on_any_node(clock: MockClock) -> None:
     settings: list[dict[str, int]] = [{}, {"replication": 3}, {}]
     async with cluster(clock) as nodes:
@@ -99,6 +103,7 @@ async def test_creating_an_identical_topic_succeeds_on_any_node(clock: MockClock
         assert created == [True, False, False]
 
 
+@pytest.mark.long
 async def test_clients_are_notified_of_leader_changes_only_for_topics_they_use(nodes) -> None:
     info = await nodes.topic("t", partitions=1)
     await nodes.topic("quiet", partitions=1)
@@ -140,6 +145,7 @@ async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(nodes) 
     await until_folders(away, [])
 
 
+@pytest.mark.long
 async def test_lowering_replication_deletes_only_the_dropped_replicas(nodes) -> None:
     info = await nodes.topic(partitions=1)
     client = await nodes[info.leaders[0]].connect()
@@ -156,6 +162,7 @@ async def test_lowering_replication_deletes_only_the_dropped_replicas(nodes) -> 
     assert (await reader.get("b")).state in {"pending", "fired"}
 
 
+@pytest.mark.long
 async def test_acks_all_waits_for_every_in_sync_replica(clock: MockClock) -> None:
     async with cluster(clock, replica_lag_max_ms=60_000, lease_ms=30_000) as nodes:
         info = await nodes.topic(partitions=1)
@@ -176,6 +183,7 @@ def _publish(request: int, message_id: str, *, acks: int) -> m.Publish:
     return m.Publish(request, "t", 0, batch, acks)
 
 
+@pytest.mark.long
 async def test_a_node_stays_fenced_until_its_replicas_are_open(
     nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,8 @@ import trio
 from chronosdb.client import ChronosError
 from tests.support.in_cluster import cluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("survivor_led", "cause"),

@@ -153,6 +153,7 @@ async def _delete_until_cut(node: Broker, cut: int) -> bool:
     return whole
 
 
+@pytest.mark.long
 async def test_an_interrupted_deletion_is_finished_at_the_next_start(
     clock: MockClock,
 ) -> None:
@@ -188,6 +189,7 @@ async def test_partition_directories_survive_the_loss_of_the_metadata(node, clie
     assert folders(node) == ["1-0", "2-0", "not-ours"]
 
 
+@pytest.mark.long
 async def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(clock: MockClock) -> None:
     """This works even while acks are blocked waiting for space."""
     async with (

@@ -66,6 +66,7 @@ async def test_an_id_is_stored_once_whichever_client_publishes_it(
         assert await new.count_pending("t") == len(IDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("before", "after"), [(2, 5), (5, 2)])
 async def test_a_stale_client_finds_events_by_id_or_key(
     clock: MockClock, before: int, after: int

@@ -91,6 +91,7 @@ async def test_a_shorter_dedup_window_frees_ids(autojump_clock):
         assert not (await db.publish("t", b"", message_id="a")).duplicate
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("undone", [False, True])
 async def test_new_retention_deletes_unless_undone_during_the_pass(
     autojump_clock, monkeypatch, undone
@@ -152,6 +153,7 @@ async def test_concurrent_updates_are_all_applied(autojump_clock):
         assert (await db.topic("t")).settings == changes
 
 
+@pytest.mark.long
 async def test_a_limit_holds_on_every_leader_and_after_a_failover(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         assert len(set((await nodes.topic("t", 6)).leaders)) > 1
@@ -164,6 +166,7 @@ async def test_a_limit_holds_on_every_leader_and_after_a_failover(autojump_clock
                 await nodes["n1"].kill()
 
 
+@pytest.mark.long
 async def test_followers_keep_ids_for_a_longer_dedup_window(autojump_clock):
     async with cluster(autojump_clock, checkpoint_interval_ms=1000) as nodes, nodes.library() as db:
         topic = await nodes.topic("t", 1, dedup_window_ms=1000)
@@ -175,6 +178,7 @@ async def test_followers_keep_ids_for_a_longer_dedup_window(autojump_clock):
         assert (await db.publish("t", b"", message_id="0")).duplicate
 
 
+@pytest.mark.long
 async def test_the_dead_letter_topic_follows_up_and_down(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         for name in ("t", "t.dlq"):

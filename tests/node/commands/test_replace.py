@@ -13,6 +13,8 @@ from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.support.in_cluster import SECRET, cluster
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 async def nodes(clock):
@@ -65,7 +67,6 @@ async def test_a_machine_is_replaced_again_and_again(nodes, db):
         await assert_whole(db, successor)
 
 
-@pytest.mark.long
 async def test_the_files_of_a_refused_start_are_no_obstacle(nodes, db):
     node = nodes.nodes["n2"]
     await lose_disk(node)
@@ -76,7 +77,6 @@ async def test_the_files_of_a_refused_start_are_no_obstacle(nodes, db):
     await assert_whole(db, "n2.1")
 
 
-@pytest.mark.long
 async def test_an_interrupted_replacement_can_be_repeated(nodes, db):
     node = nodes.nodes["n2"]
     await lose_disk(node)
@@ -108,7 +108,6 @@ async def test_a_running_machine_is_refused_even_with_force(nodes, db):
         await check_replaceable(Config(**nodes.nodes["n2"].settings), db, force=True)
 
 
-@pytest.mark.long
 async def test_the_only_copy_of_a_partition_is_given_up_only_with_force(nodes, db):
     await db.create_topic("single", 3, replication=1)
     node = nodes.nodes["n2"]

@@ -29,6 +29,7 @@ async def replicas_soon(nodes):
     return [replica_count(nodes.any.view, name) for name in nodes.nodes]
 
 
+@pytest.mark.long
 async def test_by_default_a_new_node_gets_nothing(clock):
     async with cluster(clock, cluster_name="c") as nodes:
         await nodes.topic(partitions=4)

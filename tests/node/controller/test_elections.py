@@ -63,6 +63,7 @@ _steps = st.one_of(
 )
 
 
+@pytest.mark.long
 @given(st.integers(1, 5), st.lists(_steps, max_size=40), st.integers(1, 5))
 @settings(max_examples=150, deadline=None)
 def test_every_leader_has_all_committed_records(

@@ -167,6 +167,7 @@ async def test_a_lease_expires_during_a_stall_without_any_task_running(cluster, 
     assert not cluster["a"].heartbeats.held
 
 
+@pytest.mark.long
 async def test_a_stalled_controller_fences_no_node(cluster, clock) -> None:
     before = await cluster.topic(partitions=10)
     for _ in range(5):
@@ -176,6 +177,7 @@ async def test_a_stalled_controller_fences_no_node(cluster, clock) -> None:
     assert cluster.now() == before
 
 
+@pytest.mark.long
 async def test_a_controller_that_stalls_often_still_detects_failures(cluster, clock) -> None:
     await cluster.topic(partitions=3)
     raft_leader = await cluster.leader()
@@ -233,6 +235,7 @@ async def test_failover_works_with_the_longest_node_names(autojump_clock: MockCl
         await cluster.until(lambda: not {victim.name, NO_LEADER} & {*cluster.now().leaders})
 
 
+@pytest.mark.long
 async def test_election_requests_beyond_one_heartbeat_all_arrive(cluster) -> None:
     for name in ("one", "two"):
         await cluster.topic(partitions=1000, replication=1, name=name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -85,6 +86,7 @@ def test_leases_are_limited_by_the_last_contact_with_a_majority() -> None:
     assert detector.followed_until_s("d", ("a", "b"), 1.0, 5.0) == float("-inf")
 
 
+@pytest.mark.long
 @given(
     st.dictionaries(
         st.sampled_from("abcde"), st.tuples(st.integers(-9_000, 9_000), st.integers(0, 300))

@@ -109,6 +109,7 @@ async def test_a_crowded_rack_is_a_notice_unless_redundancy_is_required(is_requi
             assert bool((await db.cluster.status()).problems) == is_required
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("clock")
 async def test_votes_and_replicas_spread_to_a_new_rack():
     async with unstarted_cluster(auto_rebalance=True) as nodes:

@@ -2,11 +2,14 @@
 
 import re
 
+import pytest
 import trio
 
 from chronosdb.node.replication.messages import Trust
 from tests.support.in_cluster import cluster
 from tests.support.uneven import move, uneven
+
+pytestmark = pytest.mark.long
 
 
 async def removed(db, name, within_s=30):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -102,6 +103,7 @@ async def test_an_invalid_proposal_does_not_fail_its_batch(autojump_clock: MockC
         assert good.isrs[1] == topic.isrs[1][:1]
 
 
+@pytest.mark.long
 async def test_a_proposal_waits_while_there_is_no_raft_leader(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         down = [m for m in cluster.running if m.metadata is not proposer._metadata]
@@ -132,6 +134,7 @@ async def test_a_proposal_does_not_apply_to_a_recreated_topic(autojump_clock: Mo
         assert await proposer.propose("t", topic.id, 0, topic.versions[0], ()) is None
 
 
+@pytest.mark.long
 async def test_cancelled_proposals_do_not_accumulate(autojump_clock: MockClock) -> None:
     async with proposing(autojump_clock) as (cluster, proposer, topic):
         for machine in [m for m in cluster.running if m.metadata is not proposer._metadata]:

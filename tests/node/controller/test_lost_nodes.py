@@ -10,6 +10,7 @@ from chronosdb.raft import NO_LEADER, NodeState
 from tests.node.controller.nodes import nodes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("replication", [2, 3])
 async def test_two_lost_nodes_that_share_partitions_can_be_removed(
     autojump_clock: MockClock, replication: int

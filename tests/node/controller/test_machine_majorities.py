@@ -44,6 +44,7 @@ async def test_one_machine_acknowledges_nothing_alone(autojump_clock, acks):
         await db.publish("t", b"", acks=acks)
 
 
+@pytest.mark.long
 async def test_a_machine_that_is_named_later_counts_from_then_on(autojump_clock):
     async with uneven(autojump_clock) as (nodes, db):
         await db.create_topic("t", replication=3)
@@ -107,6 +108,7 @@ async def test_a_large_machine_has_one_clock(autojump_clock):
         assert fenced == set(MACHINE_OF)
 
 
+@pytest.mark.long
 async def test_a_split_needs_space_for_all_copies_of_a_machine(autojump_clock):
     async with uneven(autojump_clock, disk_reserve_bytes=1 << 20) as (nodes, db):
         await db.create_topic("t", 2, replication=1)

@@ -20,6 +20,8 @@ from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 from tests.tidy.repository import read
 
+pytestmark = pytest.mark.long
+
 
 @asynccontextmanager
 async def machines(clock: MockClock, *names: str) -> AsyncIterator[Cluster]:

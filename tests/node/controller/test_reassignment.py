@@ -43,6 +43,7 @@ def _balanced(cluster: Nodes) -> bool:
 cluster = fixture_of(nodes, "a", "b", "c")
 
 
+@pytest.mark.long
 async def test_a_node_that_joins_gets_its_share_and_a_vote(cluster) -> None:
     before = await cluster.topic(partitions=30, replication=2)
     await _join(cluster, "d")
@@ -97,6 +98,7 @@ async def test_a_cluster_of_one_gains_voters_and_replicas(autojump_clock: MockCl
         await cluster.until(lambda: all(len(isr) == 3 for isr in cluster.now().isrs), 30)
 
 
+@pytest.mark.long
 async def test_a_drained_node_can_be_removed_permanently(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c", "d") as cluster:
         await cluster.topic(partitions=12, replication=3)
@@ -120,6 +122,7 @@ async def test_a_drained_node_can_be_removed_permanently(autojump_clock: MockClo
         assert await cluster.operations.remove_node("b") == 0
 
 
+@pytest.mark.long
 async def test_a_drain_survives_concurrent_fencing(cluster) -> None:
     raft_leader = await cluster.leader()
     silent = next(node.name for node in cluster.running if node is not raft_leader)
@@ -136,6 +139,7 @@ async def test_a_drain_survives_concurrent_fencing(cluster) -> None:
         await operations.undrain_node(silent)
 
 
+@pytest.mark.long
 async def test_a_node_with_immovable_replicas_can_be_drained_but_not_removed(cluster) -> None:
     await cluster.topic(partitions=12)
     with pytest.raises(Conflict, match="add a node, lower its replication"):
@@ -163,6 +167,7 @@ async def test_replication_can_be_lowered_and_raised(cluster) -> None:
         await cluster.operations.set_replication("u", 2)
 
 
+@pytest.mark.long
 async def test_a_lost_node_can_be_removed_by_force(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c", "d") as cluster:
         await cluster.topic(partitions=12, replication=2)
@@ -184,6 +189,7 @@ async def test_a_lost_node_can_be_removed_by_force(autojump_clock: MockClock) ->
         await cluster.until(lambda: all(len(isr) == 2 for isr in cluster.now().isrs), 30)
 
 
+@pytest.mark.long
 async def test_forced_removal_waits_for_the_only_other_replica(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c", "d", "e") as cluster:
         await cluster.until(lambda: len(cluster.view.voters) == 5, 60)
@@ -218,6 +224,7 @@ async def test_a_vote_granted_during_removal_is_revoked(cluster) -> None:
     await cluster.until(lambda: gone not in cluster.view.voters)
 
 
+@pytest.mark.long
 async def test_leaderships_return_gradually_to_a_restarted_node(cluster) -> None:
     await cluster.topic(partitions=30)
     raft_leader = await cluster.leader()
@@ -234,6 +241,7 @@ async def test_leaderships_return_gradually_to_a_restarted_node(cluster) -> None
     assert {request.to for request in requests} == {node.name}
 
 
+@pytest.mark.long
 async def test_a_slow_transfer_target_does_not_starve_others(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +262,7 @@ async def test_a_slow_transfer_target_does_not_starve_others(
         await cluster.until(lambda: all(cluster.now().leaders[p] == "b" for p in theirs), 30)
 
 
+@pytest.mark.long
 async def test_a_failed_transfer_is_retried_with_backoff(cluster) -> None:
     topic = await cluster.topic()
     first, second, _ = topic.replicas[0]
@@ -267,6 +276,7 @@ async def test_a_failed_transfer_is_retried_with_backoff(cluster) -> None:
     await cluster.until(lambda: cluster.now().leaders[0] == second)
 
 
+@pytest.mark.long
 async def test_a_transfer_changes_the_preferred_leader(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c", "d") as cluster:
         topic = await cluster.topic()
@@ -325,6 +335,7 @@ async def test_resigning_does_not_wait_for_single_replica_partitions(cluster) ->
     assert raft_leader.name in cluster.now().leaders
 
 
+@pytest.mark.long
 async def test_a_new_controller_continues_reassignments(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c", "d") as cluster:
         await cluster.topic(partitions=40, replication=2)
@@ -341,6 +352,7 @@ async def test_a_new_controller_continues_reassignments(autojump_clock: MockCloc
         await cluster.until(lambda: not cluster.now().targets, 60)
 
 
+@pytest.mark.long
 async def test_moves_can_be_cancelled(cluster) -> None:
     await cluster.topic(partitions=100, replication=2)
     await _join(cluster, "d")
@@ -352,6 +364,7 @@ async def test_moves_can_be_cancelled(cluster) -> None:
     assert replica_count(cluster.view, "d") < 40
 
 
+@pytest.mark.long
 async def test_a_node_does_not_lead_while_its_clock_is_skewed(cluster) -> None:
     await cluster.topic(partitions=10)
     node = cluster.running[0]

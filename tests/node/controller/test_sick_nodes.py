@@ -29,6 +29,7 @@ def leaders(node):
     return node.mode.metadata.leader, node.view.topics["t"].leaders[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sync_s", soak_after(1, [inf, 3, 0.3]))
 async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, disks, sync_s):
     async with cluster(clock) as nodes, nodes.library() as db:
@@ -57,6 +58,7 @@ async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, di
         assert (await ready(sick))[0] == 200
 
 
+@pytest.mark.long
 async def test_requests_that_wait_for_a_hung_disk_are_sent_to_the_new_leader(nodes, disks):
     sick = nodes[(await nodes.topic(partitions=1)).leaders[0]]
     client = await sick.connect()
@@ -70,6 +72,7 @@ async def test_requests_that_wait_for_a_hung_disk_are_sent_to_the_new_leader(nod
             await client.reply(request)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sync_s", soak_after(1, [3, 0.02, 0.4]))
 async def test_nothing_moves_if_all_disks_are_equally_slow(clock, disks, sync_s):
     async with cluster(clock) as nodes, nodes.library(timeout_s=60) as db:
@@ -86,6 +89,7 @@ async def test_nothing_moves_if_all_disks_are_equally_slow(clock, disks, sync_s)
         assert nodes.any.mode.metadata.term == term
 
 
+@pytest.mark.long
 async def test_a_slow_leader_stays_if_no_other_could_be_elected(clock, disks):
     async with cluster(clock, replica_lag_max_ms=60_000) as nodes, nodes.library() as db:
         before = await nodes.topic(partitions=1)
@@ -124,6 +128,7 @@ async def test_a_raft_entry_commits_only_once_a_followers_disk_has_it(nodes, dis
     assert trio.current_time() >= began_s + 2
 
 
+@pytest.mark.long
 async def test_a_node_that_keeps_failing_waits_longer_each_time(nodes):
     flaky = nodes[(await nodes.topic(partitions=1)).leaders[0]]
     well = next(node for node in nodes.running if node is not flaky)

@@ -31,6 +31,7 @@ async def test_leadership_returns_only_after_the_rebuild(nodes) -> None:
     await until(lambda: nodes.any.view.topics["t"].leaders == (preferred.name,), 20)
 
 
+@pytest.mark.long
 async def test_failover_skips_a_rebuilding_replica(nodes) -> None:
     first, second, third = (await nodes.topic(partitions=1)).replicas[0]
     await _publish_much(nodes)

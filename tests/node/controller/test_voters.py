@@ -14,6 +14,8 @@ from chronosdb.wire.errors import ChronosError
 from tests.node.controller.support import latecomer, until_healthy
 from tests.support.in_cluster import Cluster, cluster
 
+pytestmark = pytest.mark.long
+
 
 async def test_a_voter_needed_for_the_majority_cannot_be_removed(clock: MockClock) -> None:
     async with cluster(clock) as nodes, nodes.library() as db:

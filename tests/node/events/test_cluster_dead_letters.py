@@ -14,6 +14,8 @@ from tests.support.cluster_consumer import attached, publish
 from tests.support.in_cluster import Cluster
 from tests.support.raw_client import event
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 6
 
 
@@ -56,7 +58,6 @@ async def test_dead_letters_arrive_once_after_a_brief_network_cut(nodes) -> None
     assert len(got) == len({d.message_id for d in got}) == PARTITIONS
 
 
-@pytest.mark.long
 async def test_an_unreachable_target_partition_does_not_block_the_others(nodes) -> None:
     """More letters wait for the unreachable partition than fit in one batch."""
     await nodes.topic(replication=3, max_attempts=1)

@@ -162,6 +162,7 @@ async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(cli
     assert [d.meta for d in await delivered(client)] == [{"reason": 7, "chronos.original_id": "a"}]
 
 
+@pytest.mark.long
 async def test_redriving_respects_its_rate_limit(clock: MockClock) -> None:
     """20 events at 4 a second take 4.75 seconds from the first to the last."""
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
@@ -206,6 +207,7 @@ async def test_redriving_cut_short_loses_and_duplicates_nothing(
             return
 
 
+@pytest.mark.long
 async def test_purged_letters_are_gone_for_good(clock: MockClock) -> None:
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await fail(client, event("a"), event("b"))
@@ -242,6 +244,7 @@ async def test_letters_that_a_reset_brought_back_are_redriven_again(clock: MockC
             await db.reset_group("t.dlq", m.REDRIVE_GROUP, to="earliest")
 
 
+@pytest.mark.long
 async def test_many_letters_are_read_page_by_page(clock: MockClock) -> None:
     async with topic_broker(clock, topic=ONCE) as (node, client), node.library() as db:
         await client.create_topic("t.dlq")
@@ -272,6 +275,7 @@ async def test_dead_letter_requests_survive_a_lost_connection(clock: MockClock) 
             assert await db.dlq.redrive("t") == 2
 
 
+@pytest.mark.long
 async def test_many_letters_are_read_off_the_event_loop(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

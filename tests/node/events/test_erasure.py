@@ -184,6 +184,7 @@ async def test_copies_in_the_logs_of_transactions_are_erased(autojump_clock):
         assert len(holders(node, data=b"relayed too")) >= 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("erased_after_days", [0, 8])
 async def test_copies_that_retention_made_or_makes_are_erased(autojump_clock, erased_after_days):
     settings = {"erasure_delay_ms": 5 * DAY_MS}
@@ -258,6 +259,7 @@ async def test_a_full_disk_delays_the_removal_and_says_so(autojump_clock, caplog
         assert not holders(node)
 
 
+@pytest.mark.long
 async def test_a_replica_that_was_away_removes_the_bytes_when_it_returns(autojump_clock):
     async with cluster(autojump_clock, **SOON) as nodes, nodes.library() as db:
         await fill(db)
@@ -277,6 +279,7 @@ async def test_a_replica_that_was_away_removes_the_bytes_when_it_returns(autojum
         assert await replayed(db) == KEPT
 
 
+@pytest.mark.long
 async def test_a_repair_from_a_replica_that_is_not_done_is_erased_again(autojump_clock):
     async with cluster(autojump_clock, **SCRUB | {"erasure_delay_ms": DAY_MS}) as nodes:
         eager = nodes["n1"]
@@ -320,6 +323,7 @@ async def test_a_backup_of_a_rewritten_log_lacks_the_bytes(autojump_clock):
         assert await replayed(db) == KEPT
 
 
+@pytest.mark.long
 @everywhere
 async def test_erasure_over_http(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -412,6 +416,7 @@ async def test_a_running_handler_of_an_erased_event_commits_no_effects(autojump_
         assert await replayed(db) == KEPT
 
 
+@pytest.mark.long
 async def test_an_erasure_keeps_the_other_keys_in_a_saved_tail(autojump_clock):
     async with cluster(autojump_clock, **SOON) as nodes, nodes.library() as db:
         await db.create_topic("t")

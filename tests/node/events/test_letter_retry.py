@@ -153,6 +153,7 @@ async def test_clients_cannot_publish_targeted_events(client):
         await client.publish(Row(b"a", 1, b"", b"", b"", TARGETED))
 
 
+@pytest.mark.long
 async def test_any_node_retries_and_the_events_survive_a_failover(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         topic = await nodes.topic(**ONCE)

@@ -101,6 +101,7 @@ async def test_half_a_place_is_refused(node, db):
     await Api(node).call("POST", RETRY, 400, all=True, **place)
 
 
+@pytest.mark.long
 async def test_any_node_takes_the_request_unless_the_leader_is_too_old(clock, monkeypatch):
     decode = fanout_messages.decode_request
 

@@ -104,6 +104,7 @@ async def test_a_stop_outlasts_a_restart_with_its_key_and_is_told_again(node, db
     assert told.stop_ts == asked.stop_ts
 
 
+@pytest.mark.long
 async def test_a_stop_outlasts_the_loss_of_its_leader_and_its_worker(clock):
     async with cluster(clock) as nodes:
         [leader] = (await nodes.topic(partitions=1, ack_timeout_ms=2000)).leaders
@@ -216,6 +217,7 @@ async def test_running_jobs_are_listed_by_their_start_without_the_buffered_ones(
     assert page["next"] is None
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("autojump_clock")
 async def test_a_stop_needs_feature_level_6():
     async with unstarted_cluster() as nodes:

@@ -156,6 +156,7 @@ async def test_a_timeout_shows_where_the_handler_was(autojump_clock):
     assert failure.error_place.endswith(" in ask_the_bank")
 
 
+@pytest.mark.long
 @anywhere
 async def test_lists_tell_running_from_buffered_and_retrying(autojump_clock, start):
     async with start(autojump_clock) as db, consume(db, credits=1000) as events:
@@ -200,6 +201,7 @@ async def test_bad_arguments_are_refused(autojump_clock):
             await db.retry_now("t", "g", ids="a")
 
 
+@pytest.mark.long
 @everywhere
 async def test_stories_lists_and_retries_over_http(autojump_clock, start):
     async with start(autojump_clock, backoff_ms=60_000) as (api, _):

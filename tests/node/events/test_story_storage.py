@@ -63,6 +63,7 @@ async def test_outcomes_last_as_long_as_their_events(clock):
         assert list(outcomes._store.scan(b"row:")) == []
 
 
+@pytest.mark.long
 async def test_a_full_disk_takes_nacks_and_withdrawals_but_no_tracebacks(autojump_clock):
     async with topic_broker(autojump_clock, **SMALL) as (node, raw), node.library() as db:
         await db.create_group("t", "g")
@@ -78,6 +79,7 @@ async def test_a_full_disk_takes_nacks_and_withdrawals_but_no_tracebacks(autojum
         assert all(failure.attempt < 100 for failure in now.failures)
 
 
+@pytest.mark.long
 async def test_nothing_new_is_written_before_the_upgrade_is_finalized(autojump_clock):
     async with mixed(autojump_clock, ["n3"], level=1) as nodes:
         await nodes.topic(partitions=1, max_attempts=1)

@@ -70,6 +70,7 @@ async def test_an_event_in_a_buffer_of_the_publishing_client_has_not_started(db,
         assert await drain(events) == [kept]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [REPLACE, KEEP])
 async def test_concurrent_calls_without_a_delay_leave_one_event(db, options):
     await drained(db)

@@ -121,6 +121,7 @@ async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, 
         assert await withdraw(db) == "cancelled"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize("level", [3, 4])
 async def test_a_consumer_drops_what_a_former_leader_had_sent(level):
@@ -140,6 +141,7 @@ async def test_a_consumer_drops_what_a_former_leader_had_sent(level):
             assert await drain(events) == "bcde"
 
 
+@pytest.mark.long
 @anywhere
 async def test_one_keys_flood_is_cleared(autojump_clock, start):
     async with start(autojump_clock) as db, consume(db, credits=30) as events:
@@ -169,6 +171,7 @@ async def test_a_kafka_group_keeps_the_event_and_its_offset(clock):
         assert await states(db, "b") == {"g": "withdrawn", "k": "waiting"}
 
 
+@pytest.mark.long
 @everywhere
 async def test_withdrawal_over_http(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -208,6 +211,7 @@ async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(nod
         await db.cancel("t", "b", retries=True)
 
 
+@pytest.mark.long
 async def test_a_withdrawal_reaches_what_an_isolated_former_leader_had_sent(nodes):
     info = await nodes.topic(partitions=6, ack_timeout_ms=2000)
     async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:

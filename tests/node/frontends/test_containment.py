@@ -35,6 +35,7 @@ async def peak_mib(budget, seconds=1.0):
     return most / MIB
 
 
+@pytest.mark.long
 async def test_stalled_consumers_get_small_frames_and_stay_connected(clock):
     async with topic_broker(clock, **SMALL) as (node, healthy):
         await healthy.publish(*(event(f"e{n}", payload=bytes(10_000)) for n in range(500)))
@@ -48,6 +49,7 @@ async def test_stalled_consumers_get_small_frames_and_stay_connected(clock):
         assert node.node.service.output.evictions == 0
 
 
+@pytest.mark.long
 async def test_stalled_consumers_are_dropped_when_another_needs_their_memory(clock):
     async with topic_broker(clock, **SMALL) as (node, healthy):
         await fill(healthy, 3, 2 * MIB)
@@ -79,6 +81,7 @@ async def test_unread_responses_of_many_connections_are_bounded(clock, message):
             assert (await healthy.get("e0")).state == "pending"
 
 
+@pytest.mark.long
 async def test_idle_replays_are_bounded_and_resume_after_an_eviction(clock):
     async with topic_broker(clock, **SMALL) as (node, client), node.library(timeout_s=60) as db:
         await fill(client, 24, MIB // 2)

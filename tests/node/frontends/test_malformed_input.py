@@ -238,6 +238,7 @@ async def test_invalid_acks_have_no_effect(client) -> None:
     assert (await client.next_event()).position == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 async def test_randomly_corrupted_requests_leave_stored_events_intact(
     clock: MockClock, seed: int

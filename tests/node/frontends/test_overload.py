@@ -60,6 +60,7 @@ async def test_unread_responses_are_bounded(clock: MockClock, gauge: Gauge) -> N
         assert node.now_ms - START_MS < 70_000
 
 
+@pytest.mark.long
 async def test_unread_deliveries_are_bounded_regardless_of_credit(
     clock: MockClock, gauge: Gauge
 ) -> None:
@@ -73,6 +74,7 @@ async def test_unread_deliveries_are_bounded_regardless_of_credit(
         assert len(await quick.events(1000)) == 1000
 
 
+@pytest.mark.long
 async def test_large_deliveries_are_bounded_in_bytes(client, gauge: Gauge) -> None:
     for i in range(40):
         await client.publish(event(f"e{i}", payload=b"x" * MIB))
@@ -82,6 +84,7 @@ async def test_large_deliveries_are_bounded_in_bytes(client, gauge: Gauge) -> No
     assert gauge.most < 5.1 * MIB
 
 
+@pytest.mark.long
 async def test_a_stalled_consumer_times_out_and_loses_its_partition(clock: MockClock) -> None:
     async with topic_broker(clock, idle_timeout_ms=60_000) as (node, stuck):
         await stuck.subscribe(mode="ordered", credit=10_000)

@@ -85,6 +85,7 @@ async def test_a_crash_counts_if_the_lease_ends_before_the_wait_for_a_reconnect(
         assert await outcome(db) == (0, ["3"])
 
 
+@pytest.mark.long
 async def test_isolation_spans_the_nodes_of_a_cluster(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         await nodes.topic(max_attempts=1)

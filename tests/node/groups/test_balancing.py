@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -29,6 +30,7 @@ def test_each_partition_has_one_owner_that_reaches_its_leader_if_possible(
         assert owner in (near or members)
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups, assignments, missing)
 def test_balancing_is_idempotent(
@@ -39,6 +41,7 @@ def test_balancing_is_idempotent(
     assert balance_partitions(leaders, members, shares, missing) == shares
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups.filter(bool), assignments)
 def test_partitions_are_spread_evenly_when_all_leaders_are_reachable(

@@ -17,6 +17,8 @@ from tests.support.cluster_consumer import assigned, attached, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import RawClient, event
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 6
 A = TypeVar("A", bound=m.Message)
 

@@ -12,6 +12,8 @@ from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, 
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, event
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 6
 
 
@@ -41,7 +43,6 @@ async def test_the_partitions_of_all_nodes_are_shared_evenly_by_members(nodes) -
         assert partitions_of(got) == [p for p in range(PARTITIONS) if named[p] == member.name]
 
 
-@pytest.mark.long
 async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(nodes) -> None:
     await nodes.topic(partitions=64)
     clients = {node.name: await node.connect() for node in nodes.running}
@@ -60,7 +61,6 @@ async def test_a_hundred_members_settle_within_seconds_and_with_few_commands(nod
     assert nodes.any.view.version - before < 40
 
 
-@pytest.mark.long
 async def test_members_with_names_too_long_for_one_command_share_all_partitions(
     clock: MockClock,
 ) -> None:

@@ -18,6 +18,8 @@ from tests.support.schedule_owner import SECOND_MS, spec
 from tests.support.soak import soak
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 async def test_a_new_leader_survives_topic_deletion_during_schedule_recall(nodes) -> None:
     await nodes.topic(partitions=1)

@@ -176,6 +176,7 @@ async def test_a_deleted_group_loses_its_controls(client, db):
     assert ids(await client.drain(100)) == ["a"]
 
 
+@pytest.mark.long
 async def test_a_created_and_paused_group_stays_so_through_a_failover(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         topic = await nodes.topic()

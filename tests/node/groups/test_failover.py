@@ -16,6 +16,8 @@ from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, RawClient, event
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 PARTITIONS = 6
 
 
@@ -137,7 +139,6 @@ async def test_dead_letters_survive_a_failover_of_their_topic(nodes) -> None:
     assert sorted(found) == [f"e{p}" for p in range(PARTITIONS)]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("moment_ms", [6_400, 8_700])
 async def test_schedules_continue_when_the_scheduler_dies(clock: MockClock, moment_ms: int) -> None:
     """No occurrence is lost, none is stored twice."""

@@ -119,6 +119,7 @@ def join(db, mode="shared", **options):
     return db.consume("t", group="g", mode=mode, **options)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["restart", "crash", "transfer", "stop", "kill", "silence"])
 async def test_a_job_keeps_its_lease_and_its_key(clock, how):
     async with changing_leader(clock, how) as (db, change), join(db, "keyed", credits=1) as busy:
@@ -133,6 +134,7 @@ async def test_a_job_keeps_its_lease_and_its_key(clock, how):
             assert await received(idle, 1) == ["a2"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "transfer", "kill"])
 async def test_requests_during_the_change_take_effect(clock, how):
     async def commit(job):
@@ -154,6 +156,7 @@ async def test_requests_during_the_change_take_effect(clock, how):
             assert await received(idle, GRACE_S + 1) == ["effect"]
 
 
+@pytest.mark.long
 async def test_a_job_outlasts_the_absence_of_a_majority(clock):
     async with cluster(clock, ack_timeout_ms=3000) as nodes, nodes.library() as db:
         [leader] = (await nodes.topic(partitions=1)).leaders
@@ -171,6 +174,7 @@ async def test_a_job_outlasts_the_absence_of_a_majority(clock):
             await job.extend(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("is_silent", "outage_s"), [(False, 4), (True, 8)])
 async def test_an_ack_finds_the_leader_that_delivered_its_event(clock, is_silent, outage_s):
     """The worker has missed the change of leader, and its connections return one by one."""
@@ -291,6 +295,7 @@ async def test_deliveries_write_no_records(clock):
         assert sum(one.kind == Kind.ROSTER for one in log.scan(log.start_lsn, log.end_lsn)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "transfer"])
 async def test_a_resumed_job_counts_against_the_concurrency(clock, how):
     async with changing_leader(clock, how) as (db, change), join(db) as events:
@@ -374,6 +379,7 @@ async def test_a_nack_that_is_given_up_during_an_outage_still_counts(clock, verd
         assert (await db.story("t", "a")).of("g").state == state
 
 
+@pytest.mark.long
 async def test_a_release_that_a_leader_without_a_majority_refuses_is_repeated(nodes):
     [leader] = (await nodes.topic(partitions=1)).leaders
     others = [node for node in nodes.running if node.name != leader]
@@ -413,6 +419,7 @@ async def test_the_events_of_a_killed_worker_move_within_a_second(clock):
             assert await received(events, 0.8) == ["a"]
 
 
+@pytest.mark.long
 async def test_a_worker_does_not_start_what_it_is_running(clock):
     async with standalone(clock, *"abc") as (node, _), (line := Line(node)).consume() as events:
         await events.receive(1)
@@ -425,6 +432,7 @@ async def test_a_worker_does_not_start_what_it_is_running(clock):
         await job.nack(3600)
 
 
+@pytest.mark.long
 async def test_a_late_member_loses_to_the_one_that_has_the_event(clock):
     async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as late:
         first = await start(late)
@@ -450,6 +458,7 @@ async def test_a_lease_from_before_a_reset_is_not_resumed(clock):
         assert await received(events, 1) == ["a"]
 
 
+@pytest.mark.long
 async def test_a_reserved_event_does_not_start_after_a_transfer(clock):
     async with changing_leader(clock, "transfer") as (db, change), join(db) as events:
         await publish(db, "a")

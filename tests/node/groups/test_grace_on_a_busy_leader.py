@@ -1,5 +1,6 @@
 """A node that already serves a group's members keeps the leases of a partition that it takes over."""
 
+import pytest
 import trio
 
 from chronosdb.client import Event
@@ -7,6 +8,7 @@ from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from tests.support.in_cluster import cluster
 
 
+@pytest.mark.long
 async def test_a_group_that_opens_before_deliveries_run_has_its_grace_period(
     autojump_clock, monkeypatch
 ):

@@ -316,6 +316,7 @@ async def test_a_group_with_members_is_not_deleted(client, db) -> None:
     await client.ack(await client.next_event())
 
 
+@pytest.mark.long
 async def test_an_interrupted_deletion_can_be_retried(clock: MockClock) -> None:
     """Power is cut at each disk call in turn."""
     async with topic_broker(clock, partitions=2) as (node, client):

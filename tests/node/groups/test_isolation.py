@@ -26,6 +26,7 @@ async def isolate(node, db, seconds):
         await crash(node, len(seconds))
 
 
+@pytest.mark.long
 async def test_free_slots_work_while_killed_jobs_run_again(node, db):
     await isolate(node, db, [40] * 4)
     async with fleet_of(node) as fleet:
@@ -65,6 +66,7 @@ async def test_an_event_that_crashes_later_than_before_is_isolated_for_longer(no
     assert [letter.message_id async for letter in db.dlq.list("t")] == ["killed0"]
 
 
+@pytest.mark.long
 async def test_an_isolated_event_runs_although_no_worker_is_ever_empty(node, db):
     await isolate(node, db, [1])
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
@@ -93,6 +95,7 @@ async def test_an_isolated_event_does_not_keep_others_in_a_busy_worker(node, db)
         assert "short0" in fleet.starts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
 async def test_a_worker_goes_on_while_its_long_job_keeps_an_isolated_event_out(node, db, workers):
     await isolate(node, db, [1])
@@ -138,6 +141,7 @@ async def test_a_reset_frees_the_worker_of_an_isolated_event(node, db):
         assert len(fleet.starts) == 3
 
 
+@pytest.mark.long
 async def test_a_worker_goes_on_after_its_isolated_event_has_run_through_a_split(node, db):
     await db.publish_many("t", jobs([10], "killed"))
     for _ in range(2):
@@ -154,6 +158,7 @@ async def test_a_worker_goes_on_after_its_isolated_event_has_run_through_a_split
         assert len(fleet.starts) == 9
 
 
+@pytest.mark.long
 async def test_a_worker_goes_on_after_its_isolated_event_has_changed_its_leader(nodes):
     # The leader keeps another partition, so that the workers stay subscribed to it.
     partition = partition_for(b"k", b"", 6)

@@ -4,6 +4,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
+import pytest
+
 from chronosdb.node.groups.kafka.membership import Membership
 from chronosdb.node.groups.kafka.values import Assignment, Caller, GroupError, Join, Joined, State
 
@@ -65,6 +67,7 @@ class Run:
             self.group.expire(self.now_s)
 
 
+@pytest.mark.long
 def test_every_request_gets_one_response_and_an_abandoned_group_empties():
     assigned = 0
     for run in map(Run, range(100)):

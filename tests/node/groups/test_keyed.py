@@ -79,6 +79,7 @@ async def test_other_keys_pass_the_backlog_of_a_blocked_key(clock, cache):
         assert ids(await client.drain(100)) == ["a0", "b1"]
 
 
+@pytest.mark.long
 async def test_members_share_a_partition_in_key_order_through_failures_and_a_failover(clock):
     handled = defaultdict(list)
     members = set()

@@ -87,6 +87,7 @@ async def test_an_operators_rate_outlasts_a_workers_restart(db):
         assert (await db.update_group("t", "g", rate=None)).rate == 50
 
 
+@pytest.mark.long
 async def test_new_limits_apply_to_events_that_members_have_buffered(clock):
     calls = Calls(0.1)
     async with topic_broker(clock) as (node, _), node.library() as db, calls.workers(db):
@@ -125,6 +126,7 @@ async def test_pulls_obey_the_limits_and_do_not_outwait_their_time(node, client)
         assert len((await api.post(f"{path}/pull", limit=3, wait=30))["events"]) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [1, pytest.param(7, marks=pytest.mark.soak)])
 async def test_the_concurrency_holds_in_a_cluster_and_all_partitions_get_turns(clock, limit):
     calls = Calls(0.2)
@@ -140,6 +142,7 @@ async def test_the_concurrency_holds_in_a_cluster_and_all_partitions_get_turns(c
         assert len(calls.partitions) == 6
 
 
+@pytest.mark.long
 async def test_the_rate_holds_in_a_cluster_through_the_loss_of_its_keeper(clock):
     calls = Calls()
     async with cluster(clock) as nodes, nodes.library() as db:

@@ -14,6 +14,8 @@ from tests.support.in_cluster import Cluster, Node
 from tests.support.raw_client import Delivery, event
 from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrence, spec
 
+pytestmark = pytest.mark.long
+
 #: Enough for every node to lead some.
 PARTITIONS = 16
 
@@ -93,7 +95,6 @@ async def test_dead_letters_of_other_topics_arrive(nodes) -> None:
     assert (await reader.next_event(within_ms=20_000)).meta["message_id"] == "u"
 
 
-@pytest.mark.long
 async def test_a_member_joining_after_a_failed_deletion_receives_events(nodes) -> None:
     """The group keeps its position, even though the blocked deletion commits later."""
     one = await nodes.raft_leader()

@@ -45,6 +45,7 @@ def any_workers(request):
         request.getfixturevalue("released")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
 @pytest.mark.usefixtures("any_workers")
 async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
@@ -56,6 +57,7 @@ async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
         assert fleet.longest_overtaken_s(600) < 1.2
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_long_job(node, db):
     async with fleet_of(node) as fleet:
@@ -68,6 +70,7 @@ async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_lon
         assert fleet.starts["401"] - fleet.starts["400"] < 1.5
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
     await nodes.topic(partitions=3)
@@ -81,6 +84,7 @@ async def test_a_worker_hands_back_what_it_has_from_other_nodes(nodes):
         assert len(fleet.starts) == 61
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_an_urgent_event_leaves_a_worker_that_is_busy_with_another_topic(node, db):
     await db.create_topic("urgent")
@@ -108,6 +112,7 @@ async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
         assert sum(name.startswith("urgent") for name in fleet.starts) == 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("second", range(3, 10))
 async def test_a_lone_urgent_event_goes_to_the_first_worker_that_is_free(node, db, sent, second):
     await db.create_topic("urgent")
@@ -123,6 +128,7 @@ async def test_a_lone_urgent_event_goes_to_the_first_worker_that_is_free(node, d
         assert sum(sent) <= 4
 
 
+@pytest.mark.long
 async def test_an_urgent_event_from_another_node_is_next(nodes):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:
@@ -137,6 +143,7 @@ async def test_an_urgent_event_from_another_node_is_next(nodes):
             assert f"urgent{n}" in fleet.starts
 
 
+@pytest.mark.long
 async def test_slow_workers_serve_all_nodes_in_turn(nodes):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:
@@ -148,6 +155,7 @@ async def test_slow_workers_serve_all_nodes_in_turn(nodes):
         assert min(started[partition] for partition in range(3)) >= 7
 
 
+@pytest.mark.long
 async def test_a_node_that_sends_nothing_barely_delays_the_others(nodes, monkeypatch):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:
@@ -176,6 +184,7 @@ async def test_a_node_that_sends_nothing_barely_delays_the_others(nodes, monkeyp
         assert len(fleet.starts) == 22
 
 
+@pytest.mark.long
 async def test_the_events_of_a_silent_node_do_not_keep_a_slot_empty(nodes, monkeypatch):
     await nodes.topic(partitions=3)
     async with nodes.library() as db, fleet_of(nodes) as fleet:
@@ -203,6 +212,7 @@ def unless(excluded, method):
     return lambda one, *arguments: one in excluded or method(one, *arguments)
 
 
+@pytest.mark.long
 async def test_slow_handlers_of_equal_priority_take_turns(node, db):
     await db.create_topic("other")
     async with fleet_of(node) as fleet:
@@ -240,6 +250,7 @@ async def test_an_event_that_comes_back_has_used_no_rate(node, db):
         assert "0" in fleet.starts
 
 
+@pytest.mark.long
 async def test_a_backlog_in_one_partition_gets_at_most_its_turns_and_half_the_rest(node, db):
     await db.create_topic("wide", 2)
     keys = {partition_for(key.encode(), b"", 2): key for key in "abcdef"}
@@ -253,6 +264,7 @@ async def test_a_backlog_in_one_partition_gets_at_most_its_turns_and_half_the_re
         assert 10 <= sum(name.startswith("new") for name in fleet.starts) < 20
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("released")
 async def test_released_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, db, sent):
     """Otherwise it could be with the wrong worker whenever jobs of whole seconds end."""
@@ -285,6 +297,7 @@ async def test_nothing_moves_while_all_workers_are_in_long_jobs(node, db, sent):
         assert not sent
 
 
+@pytest.mark.long
 async def test_quick_workers_get_each_event_once(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(2):
@@ -303,6 +316,7 @@ def test_the_share_of_a_worker_that_runs_dry_grows_in_few_round_trips():
     assert slots.room(250, is_idle=False) > 256
 
 
+@pytest.mark.long
 async def test_a_worker_with_many_credits_gets_them_at_once(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(2):
@@ -313,6 +327,7 @@ async def test_a_worker_with_many_credits_gets_them_at_once(node, db, sent):
         assert len(sent) < 5
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_a_worker_with_many_credits_hands_back_what_waits_behind_a_long_job(node, db):
     async with fleet_of(node) as fleet:
@@ -331,6 +346,7 @@ async def test_an_only_worker_keeps_its_buffer(node, db, sent):
         assert sent == [9]
 
 
+@pytest.mark.long
 async def test_a_burst_finds_quick_workers_ready(node, db, sent):
     async with fleet_of(node) as fleet:
         for _ in range(2):
@@ -342,6 +358,7 @@ async def test_a_burst_finds_quick_workers_ready(node, db, sent):
         assert len(sent) < 5
 
 
+@pytest.mark.long
 async def test_workers_that_keep_pace_keep_their_next_urgent_event(node, db):
     await db.create_topic("urgent")
     await db.publish_many("urgent", jobs([1] * 30, "urgent"))
@@ -355,6 +372,7 @@ async def test_workers_that_keep_pace_keep_their_next_urgent_event(node, db):
         assert "0" not in fleet.starts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rate", [1, 2])
 async def test_workers_with_a_rate_of_their_own_reach_it(node, db, rate):
     async with fleet_of(node) as fleet:
@@ -365,6 +383,7 @@ async def test_workers_with_a_rate_of_their_own_reach_it(node, db, rate):
         assert len(fleet.starts) == 2 * 30 * rate
 
 
+@pytest.mark.long
 async def test_a_consumer_of_batches_keeps_its_buffer_beside_a_worker(node, db):
     async with db.consume("t", group="g", mode="shared", credits=50) as events:
         await db.publish_many("t", jobs([0.1] * 200))

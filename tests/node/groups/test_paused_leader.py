@@ -29,6 +29,7 @@ def processes(monkeypatch: pytest.MonkeyPatch) -> dict[str, Process]:
 
 
 # The order in which its tasks resume depends on the seed.
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, [1, 2, 3]))
 async def test_a_resumed_leader_does_not_redeliver_events_acked_meanwhile(
     clock: MockClock, processes: dict[str, Process], seed: int

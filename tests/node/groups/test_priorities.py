@@ -49,6 +49,7 @@ async def test_a_priority_is_resumed_alone_while_its_queue_is_paused(
     assert {one.name for one in timeline.topics if one.paused} == {"t", later}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 async def test_pauses_and_resumes_in_any_order(db, seed):
     group, *priorities = QUEUES[seed % 2]

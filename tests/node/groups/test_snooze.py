@@ -11,6 +11,7 @@ G = "/topics/t/groups/g"
 TWICE = {"max_attempts": 2, "backoff_ms": 100}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
 async def test_only_counted_nacks_use_attempts_even_after_a_crash(autojump_clock, mode):
     async with topic_broker(autojump_clock, topic=TWICE) as (node, _):
@@ -47,6 +48,7 @@ async def test_a_handler_waits_more_often_than_max_attempts(autojump_clock, in_t
     assert attempts == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_pulled_event_waits_more_often_than_max_attempts(autojump_clock, start):
     async with start(autojump_clock, **TWICE) as (api, _):

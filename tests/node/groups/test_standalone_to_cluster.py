@@ -45,6 +45,7 @@ async def grow(nodes: Cluster, db: Client) -> None:
     await until(lambda: not any(len(isr) < 3 for isr in n1.view.topics["t"].isrs), 60)
 
 
+@pytest.mark.long
 async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # noqa: ARG001
     async with unstarted_cluster(idle_timeout_ms=24 * 3_600_000) as nodes:
         await start_standalone(nodes)

@@ -41,6 +41,7 @@ async def test_a_key_goes_on_without_a_prefetched_event_and_keeps_its_limit(db, 
             assert (await idle.receive(101)).message_id == "1"
 
 
+@pytest.mark.long
 async def test_a_rate_outlasts_an_orderly_restart(node, db):
     await limited(db, key_rate=0.01)
     await db.publish_many("t", [Event(payload=b"", key=b"a" * 40)] * 3)
@@ -63,6 +64,7 @@ async def test_no_event_starts_that_a_handover_does_not_count(node, db):
         assert (await anext(events)).attempt == 1
 
 
+@pytest.mark.long
 async def test_a_rate_outlasts_a_transfer_to_another_node(nodes):
     [leader] = (await nodes.topic(partitions=1)).leaders
     async with nodes.library() as db:
@@ -164,6 +166,7 @@ async def test_a_member_that_answers_again_is_no_longer_reported(node, db):
         assert not (await db.cluster.status()).notices
 
 
+@pytest.mark.long
 async def test_an_eviction_reaches_every_node(nodes):
     await nodes.topic()
     async with nodes.library() as db, freezable(nodes, hanging_worker()) as process:

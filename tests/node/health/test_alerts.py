@@ -53,6 +53,7 @@ async def alerts_of(node, minutes):
     return fired_if_lasting({"a": await page_of(node)}, minutes)
 
 
+@pytest.mark.long
 async def test_a_healthy_node_raises_nothing_until_it_does_not_start(clock):
     async with topic_broker(clock, **HTTP) as (node, _):
         assert await alerts_of(node, 70) == set()
@@ -60,6 +61,7 @@ async def test_a_healthy_node_raises_nothing_until_it_does_not_start(clock):
         assert await alerts_of(node, 2) == {"ScrapeFailed"}
 
 
+@pytest.mark.long
 async def test_a_late_node(clock):
     async with broker(clock, **HTTP) as node, node.library() as db:
         await db.create_topic("t")
@@ -100,6 +102,7 @@ async def test_a_dead_letter(clock):
         assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"DeadLetters"}
 
 
+@pytest.mark.long
 async def test_too_many_nodes_down(clock):
     async with cluster(clock, **HTTP) as nodes:
         await nodes.topic()

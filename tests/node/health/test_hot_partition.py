@@ -9,6 +9,7 @@ from chronosdb.wire.messages import Problem
 from tests.support.in_process import broker
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("busy", "topics", "suggested"), [(0.9, "a", ["a"]), (0.9, "ab", []), (0.2, "a", [])]
 )

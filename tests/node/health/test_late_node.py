@@ -46,6 +46,7 @@ async def test_slow_commits_are_a_problem_once_sustained_and_until_they_end(cloc
         assert not await problems(db)
 
 
+@pytest.mark.long
 async def test_a_node_that_fires_fewer_events_than_come_due_is_late(clock):
     async with serving(clock, segment_bytes=65_536) as (node, db):  # 32 timers in a commit.
         for _ in range(40):
@@ -55,6 +56,7 @@ async def test_a_node_that_fires_fewer_events_than_come_due_is_late(clock):
         assert "node_late" in await problems(db)
 
 
+@pytest.mark.long
 async def test_the_same_backlog_from_before_a_restart_is_not_lateness(clock):
     async with broker(clock, segment_bytes=65_536) as node:
         async with node.library() as db:
@@ -79,6 +81,7 @@ async def test_events_published_with_a_past_due_time_are_not_lateness(clock):
         assert not await problems(db)
 
 
+@pytest.mark.long
 async def test_events_that_wait_for_a_paused_group_or_a_slow_consumer_are_not_lateness(clock):
     async with serving(clock) as (node, db):
         await db.create_group("t", "g")

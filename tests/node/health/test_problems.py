@@ -22,6 +22,7 @@ from tests.support.raw_client import event
 from tests.tidy.repository import read
 
 
+@pytest.mark.long
 async def test_nodes_fail_one_after_the_other_and_return(nodes):
     await nodes.topic()
     assert not await problems(nodes["n1"])
@@ -51,6 +52,7 @@ def test_half_of_the_voters_is_no_majority():
     assert problem.kind == "no_majority"
 
 
+@pytest.mark.long
 async def test_a_leader_that_cannot_commit(nodes):
     info = await nodes.topic(partitions=1, replication=2, min_insync=2)
     [follower] = set(info.replicas[0]) - {info.leaders[0]}
@@ -60,6 +62,7 @@ async def test_a_leader_that_cannot_commit(nodes):
     assert (await problems(nodes.any))["no_quorum"].topic == "t"
 
 
+@pytest.mark.long
 async def test_a_broken_link_between_two_followers_is_not_critical(nodes):
     await nodes.topic()
     leader = await nodes.raft_leader()
@@ -72,6 +75,7 @@ async def test_a_broken_link_between_two_followers_is_not_critical(nodes):
         assert {found.severity for found in (await problems(node)).values()} <= {"warning"}
 
 
+@pytest.mark.long
 async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_nodes_agree(nodes):
     await nodes.topic()
     for name in ("n1", "n2"):
@@ -90,6 +94,7 @@ async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_node
         assert f"{average} > 0.5" in rule_file()
 
 
+@pytest.mark.long
 async def test_a_single_replica_until_more_are_added(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         await nodes.topic(partitions=1, replication=1)
@@ -98,6 +103,7 @@ async def test_a_single_replica_until_more_are_added(clock):
         assert (await until_healthy(db, 3)).problems == []
 
 
+@pytest.mark.long
 async def test_a_drained_node_without_a_vote_may_be_off(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.cluster.add("n4", "n4:9001")
@@ -150,6 +156,7 @@ async def test_a_disk_fills(clock, topic, filling):
             assert list(await problems(node)) == expected
 
 
+@pytest.mark.long
 async def test_a_followers_disk_is_reported_by_every_node(clock):
     async with cluster(clock, disk_reserve_bytes=MIB // 8) as nodes, nodes.library() as db:
         info = await nodes.topic(partitions=1)
@@ -160,6 +167,7 @@ async def test_a_followers_disk_is_reported_by_every_node(clock):
             assert (await problems(node))["disk_filling"].node == follower.name
 
 
+@pytest.mark.long
 async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         node = nodes[(await nodes.topic(partitions=1, replication=1)).leaders[0]]
@@ -174,6 +182,7 @@ async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
         assert found["no_leader"].topic == "t"
 
 
+@pytest.mark.long
 async def test_a_node_with_other_time_zone_rules(nodes, monkeypatch):
     await nodes["n3"].stop()
     monkeypatch.setattr(overview, "TZDATA_RELEASE", "1999a")
@@ -203,6 +212,7 @@ def test_the_rules_use_only_metrics_that_exist():
         assert f"| `{name.removesuffix('_bucket')}` |" in read("docs/metrics.md")
 
 
+@pytest.mark.long
 async def test_nodes_that_advertise_one_address_get_a_notice(clock):
     async with cluster(clock, advertise=Address("n1", 9000)) as nodes:
         await trio.sleep(3)

@@ -150,6 +150,7 @@ async def test_a_journal_from_before_a_clean_stop_is_ignored(node, client):
     assert read_log(node.disk).ids == IDS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damage", soak_after(1, DAMAGE))
 async def test_a_cluster_restores_what_a_damaged_journal_lost(autojump_clock, damage):
     async with cluster(autojump_clock, **PATIENT) as c:
@@ -166,6 +167,7 @@ async def test_a_cluster_restores_what_a_damaged_journal_lost(autojump_clock, da
         assert await stored(c) == [*IDS, "old"]
 
 
+@pytest.mark.long
 async def test_an_only_replica_serves_again_after_an_unclean_transfer(autojump_clock):
     async with cluster(autojump_clock, "n1", checkpoint_interval_ms=100) as c:
         node = c["n1"]
@@ -184,6 +186,7 @@ async def test_an_only_replica_serves_again_after_an_unclean_transfer(autojump_c
         assert await stored(c) == IDS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_damaged", [soak(False), True])
 async def test_a_cluster_is_recovered_from_a_killed_node_and_its_journal(nodes, is_damaged):
     survivor = nodes[(await nodes.topic("t", 1)).leaders[0]]

@@ -13,7 +13,7 @@ from tests.support.fixtures import fixture_of
 from tests.support.in_cluster import cluster
 from tests.support.partition_log import open_log
 
-pytestmark = pytest.mark.usefixtures("segment_kind")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("segment_kind")]
 
 PARTITIONS = "/data/partitions"
 

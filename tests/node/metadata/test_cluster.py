@@ -54,6 +54,7 @@ async def test_a_dead_leader_is_replaced_within_seconds(cluster) -> None:
     assert "t" in (await cluster[leader.name].metadata.read()).topics
 
 
+@pytest.mark.long
 async def test_a_node_that_was_cut_off_does_not_depose_the_leader(cluster) -> None:
     leader = await cluster.leader()
     term = leader.metadata._replica.term
@@ -67,6 +68,7 @@ async def test_a_node_that_was_cut_off_does_not_depose_the_leader(cluster) -> No
     assert follower.metadata.leader == leader.name
 
 
+@pytest.mark.long
 async def test_a_leader_that_is_cut_off_steps_down_and_catches_up(cluster) -> None:
     old = await cluster.leader()
     cluster.cut_off(old.name)
@@ -95,6 +97,7 @@ async def test_a_rejection_after_an_unknown_outcome_is_retried(cluster) -> None:
     assert (await metadata.submit(CreateTopic("t", 1))).created
 
 
+@pytest.mark.long
 async def test_a_leader_only_command_is_not_forwarded_to_the_next_leader(cluster) -> None:
     old = await cluster.leader()
     successor = next(m for m in cluster.running if m is not old)
@@ -132,6 +135,7 @@ async def test_the_majority_elects_a_leader_after_a_one_way_partition(
     assert "t" in (await leader.metadata.read()).topics
 
 
+@pytest.mark.long
 async def test_event_loop_stalls_cause_no_election(cluster, clock) -> None:
     leader = await cluster.leader()
     term = leader.metadata._replica.term
@@ -151,6 +155,7 @@ async def test_readers_share_barriers(cluster) -> None:
     assert leader.metadata._replica.applied_index - before <= 2
 
 
+@pytest.mark.long
 async def test_a_burst_of_commands_loses_no_result(cluster) -> None:
     follower = next(m for m in cluster.running if not m.metadata.is_leader)
     created = []
@@ -204,6 +209,7 @@ async def _join(cluster: MetadataCluster, name: str) -> None:
     await asked.change_voters(add=name)
 
 
+@pytest.mark.long
 async def test_all_voters_can_be_replaced_one_by_one(cluster) -> None:
     await cluster["a"].metadata.submit(CreateTopic("t", 1))
     for old, new in zip("abc", "def", strict=True):
@@ -240,6 +246,7 @@ async def test_a_joining_node_discovers_the_leader(cluster) -> None:
     assert (await cluster["d"].metadata.submit(CreateTopic("t", 1))).created
 
 
+@pytest.mark.long
 async def test_an_isolated_non_voter_discovers_a_leader_that_joined_later(cluster) -> None:
     await cluster["a"].metadata.submit(AdmitNode("d", "d:1", ""))
     cluster.add("d").set_up("abc", joins=True)

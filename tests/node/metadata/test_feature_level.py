@@ -27,6 +27,7 @@ def test_a_new_command_or_argument_needs_a_level():
     assert sum(len(fields(command)) for command in base) == 51
 
 
+@pytest.mark.long
 async def test_a_new_cluster_starts_finalized_and_refuses_an_old_peer(autojump_clock, caplog):
     async with mixed(autojump_clock, old=["n3"], started=["n1", "n2"]) as nodes:
         assert levels(nodes) == {LATEST_LEVEL}
@@ -37,6 +38,7 @@ async def test_a_new_cluster_starts_finalized_and_refuses_an_old_peer(autojump_c
         await nodes["n3"].kill()
 
 
+@pytest.mark.long
 async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
     async with (
         mixed(autojump_clock, old=["n1"], finalize_upgrade_after_ms=1) as nodes,
@@ -53,6 +55,7 @@ async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
         assert levels(nodes) == {0}
 
 
+@pytest.mark.long
 async def test_an_old_node_does_not_pass_an_upgrade_off_as_finalized(autojump_clock):
     async with (
         mixed(autojump_clock, old=["n1"], level=4) as nodes,
@@ -64,6 +67,7 @@ async def test_an_old_node_does_not_pass_an_upgrade_off_as_finalized(autojump_cl
             await db.cluster.finalize_upgrade()
 
 
+@pytest.mark.long
 async def test_a_machine_is_recorded_once_the_upgrade_is_finalized(autojump_clock):
     async with (
         mixed(autojump_clock, old=["n1"], level=4, machine="m") as nodes,
@@ -87,6 +91,7 @@ async def test_replication_can_change_before_finalizing(autojump_clock):
         assert (await db.topic("t.dlq")).settings == {"replication": 2}
 
 
+@pytest.mark.long
 async def test_an_unreachable_node_blocks_finalizing(autojump_clock):
     """The node could come back with the old version."""
     async with mixed(autojump_clock, old=["n3"]) as nodes, nodes.library() as db:
@@ -97,6 +102,7 @@ async def test_an_unreachable_node_blocks_finalizing(autojump_clock):
             await db.cluster.finalize_upgrade()
 
 
+@pytest.mark.long
 async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
     autojump_clock, monkeypatch
 ):
@@ -118,6 +124,7 @@ async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
         assert levels(nodes) == {LATEST_LEVEL}
 
 
+@pytest.mark.long
 async def test_a_cluster_finalizes_by_itself_after_the_delay(autojump_clock):
     async with mixed(autojump_clock, old=["n3"], finalize_upgrade_after_ms=15_000) as nodes:
         await roll(nodes, "n3")
@@ -127,6 +134,7 @@ async def test_a_cluster_finalizes_by_itself_after_the_delay(autojump_clock):
         assert levels(nodes) == {LATEST_LEVEL}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("old", range(LATEST_LEVEL))
 async def test_a_cluster_finalizes_from_every_released_level(autojump_clock, old):
     async with mixed(autojump_clock, NAMES, level=old) as nodes, nodes.library() as db:

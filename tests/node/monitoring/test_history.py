@@ -1,5 +1,6 @@
 """The last hour of activity, which the nodes keep without a viewer."""
 
+import pytest
 import trio
 
 from chronosdb.node.api.access import Credentials
@@ -13,6 +14,7 @@ def totals(periods):
     return [sum(period[name] for period in periods) for name in names]
 
 
+@pytest.mark.long
 async def test_any_node_counts_each_attempt_once_and_reports_a_lost_share(autojump_clock):
     async with cluster_api(autojump_clock, max_attempts=2, backoff_ms=1) as (api, nodes):
         await publish(api, 9)

@@ -148,6 +148,7 @@ async def test_a_user_sees_only_its_topics_and_groups(autojump_clock):
             await ann.timeline("secret")
 
 
+@pytest.mark.long
 async def test_any_node_counts_each_event_once_also_after_a_failover(autojump_clock):
     async with secured_cluster(autojump_clock) as (nodes, admin):
         await admin.create_topic("wide", partitions=6)

@@ -111,6 +111,7 @@ async def test_partitions_that_are_ready_together_do_not_sync_one_after_another(
         assert len(started) == 1
 
 
+@pytest.mark.long
 async def test_a_cluster_node_leads_through_a_brief_stall(nodes):
     info = await nodes.topic(partitions=1)
     for n in range(20):

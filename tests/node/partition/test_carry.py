@@ -188,6 +188,7 @@ def test_an_offset_that_was_not_carried_is_out_of_range():
             Carry(record).run_with(offset)
 
 
+@pytest.mark.long
 def test_many_move_and_cancel_records_take_bounded_memory():
     drafts = [batch(0, [0] * 4000)]
     for offset in range(4000):
@@ -207,6 +208,7 @@ def test_many_move_and_cancel_records_take_bounded_memory():
     assert peak < 2_000_000
 
 
+@pytest.mark.long
 def test_a_few_live_events_do_not_keep_their_batches_in_memory():
     drafts = [batch(20 * n, [1000] * 20) for n in range(150)]
     ended = np.array([offset for offset in range(3000) if offset % 20], np.int64)

@@ -36,6 +36,7 @@ async def is_remembered(client, message_id):
     return any((await client.publish(event(message_id, 1))).duplicates or ())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by_ms", [30 * DAY_MS, YEARS_MS])
 async def test_retention_continues_over_daily_kills(clock, by_ms):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):

@@ -21,6 +21,7 @@ async def test_a_step_forward_fires_overdue_events_within_half_a_second(node, cl
     assert got.sent_ms >= got.schedule_ts
 
 
+@pytest.mark.long
 async def test_a_step_back_fires_nothing_early(node, client):
     await client.publish(event("a", START_MS + 1000))
     await client.subscribe()
@@ -132,6 +133,7 @@ async def test_a_step_back_during_downtime_does_not_delay_retries(node, client):
     assert again.attempt == 2
 
 
+@pytest.mark.long
 async def test_an_extension_or_nack_right_after_a_step_back_keeps_its_duration(clock):
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):
         await client.publish(event("extended"), event("given back"))
@@ -155,6 +157,7 @@ async def test_an_oscillating_clock_does_not_shorten_leases(clock):
         assert await client.drain(30_000) == []
 
 
+@pytest.mark.long
 async def test_slow_drift_does_not_accumulate_into_lateness(node, client):
     await client.publish(event("a", START_MS + HOUR_MS))
     await client.subscribe()

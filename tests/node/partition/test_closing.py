@@ -1,5 +1,6 @@
 """A node stops in time, with many partitions or without disk space."""
 
+import pytest
 import trio
 
 from chronosdb.client import Event
@@ -7,6 +8,7 @@ from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from tests.support.in_process import broker
 
 
+@pytest.mark.long
 async def test_a_stop_skips_the_checkpoints_that_it_has_no_time_for(autojump_clock, monkeypatch):
     save = Checkpointer.save
 

@@ -54,6 +54,7 @@ def events(published: Sequence[Published]) -> list[tuple[int, bytes, int, bytes]
     ]
 
 
+@pytest.mark.long
 @given(GROUPS)
 def test_coalescing_preserves_events_and_order(group):
     drafts, published = written(group)
@@ -67,6 +68,7 @@ def test_coalescing_preserves_events_and_order(group):
     assert kinds.count(Kind.SETTLE) == group.count(None)
 
 
+@pytest.mark.long
 @given(GROUPS)
 def test_adjacent_publishes_stay_separate_only_if_too_large_together(group):
     drafts, _ = coalesce(*written(group))

@@ -50,6 +50,7 @@ async def post_background_ack(client, one):
     return request
 
 
+@pytest.mark.long
 async def test_partitions_share_an_fsync(clock):
     async with topic_broker(clock, partitions=24) as (node, client):
         await publish_to_all(client, 24, "allocates space")
@@ -117,6 +118,7 @@ async def test_a_direct_write_waits_while_a_trim_syncs_its_log(clock):
         await client.reply(large)
 
 
+@pytest.mark.long
 async def test_a_steady_load_never_waits_for_an_allocation(clock):
     async with topic_broker(clock) as (node, client):
         await delivered(node, client)

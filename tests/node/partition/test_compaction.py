@@ -81,6 +81,7 @@ running = fixture_of(compacted)
 node, db, expected = parts_of("running", 3)
 
 
+@pytest.mark.long
 @HOW
 async def test_a_replay_finds_the_last_event_of_each_key_in_its_place(node, db, expected, how):
     assert len(expected) < 21
@@ -100,6 +101,7 @@ async def test_a_new_group_gets_the_kept_events_and_then_the_new_ones(db, expect
     assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_a_time_selects_among_the_kept_events(node, db):
     since_ms = node.now_ms
     await update(db, keys=3, seed=1)
@@ -114,6 +116,7 @@ async def test_a_time_selects_among_the_kept_events(node, db):
     assert await consumed(db, start=since_ms) == later
 
 
+@pytest.mark.long
 async def test_pending_events_and_events_without_a_key_stay(node, db):
     await db.publish("t", b"later", message_id="later", key="k0", after=100)
     await db.publish("t", b"far", key="k0", at=FAR_MS)
@@ -132,6 +135,7 @@ async def test_pending_events_and_events_without_a_key_stay(node, db):
     assert [row[3] for row in found if row[2] is None] == [b"", b"no key"]
 
 
+@pytest.mark.long
 async def test_a_tombstone_removes_its_key_and_later_itself(autojump_clock):
     async with compacted(autojump_clock, tombstone_ms="3d") as (node, db, expected):
         await db.publish("t", b"", key="k0")
@@ -170,6 +174,7 @@ async def test_a_topic_that_is_no_longer_compacted_follows_its_retention(node, d
     assert await rows(db) == await consumed(db) == [(300, 300, None, b"new")]
 
 
+@pytest.mark.long
 async def test_a_group_that_is_behind_gets_every_event(autojump_clock):
     async with compacted(autojump_clock) as (_, db, _expected):
         await db.create_group("t", "g", start="latest")
@@ -178,6 +183,7 @@ async def test_a_group_that_is_behind_gets_every_event(autojump_clock):
         assert len(await consumed(db, mode="shared")) == 300
 
 
+@pytest.mark.long
 async def test_a_slow_replay_goes_on_through_a_compaction(autojump_clock):
     async with broker(autojump_clock) as node, node.library() as db:
         await db.create_topic("t", **COMPACT)
@@ -194,6 +200,7 @@ async def test_a_slow_replay_goes_on_through_a_compaction(autojump_clock):
         assert len(seen) < 400
 
 
+@pytest.mark.long
 async def test_the_log_stays_within_three_times_its_live_size(node, db):
     for seed in range(1, 9):
         await update(db, 100, keys=100, seed=seed)
@@ -334,6 +341,7 @@ async def test_a_compacted_partition_is_checked_every_ten_seconds(clock, monkeyp
     assert len(checks) == 11
 
 
+@pytest.mark.long
 async def test_a_log_that_grows_fast_is_compacted_before_its_next_check(clock, monkeypatch):
     monkeypatch.setattr(trimmer, "_GROWTH_BYTES", 10_000)
     async with broker(clock, **NODE) as node, node.library() as db:
@@ -344,6 +352,7 @@ async def test_a_log_that_grows_fast_is_compacted_before_its_next_check(clock, m
         assert state(node).index.log.start_offset >= 300
 
 
+@pytest.mark.long
 @HOW
 async def test_later_passes_do_not_restart_a_tombstones_time(autojump_clock, how):
     async with compacted(autojump_clock, tombstone_ms="150s") as (node, db, _):

@@ -77,6 +77,7 @@ async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_s
     assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
 
 
+@pytest.mark.long
 async def test_a_conflict_lists_a_bounded_number_of_ids(client):
     """The ids are invalid UTF-8, which makes them longer as text."""
     names = [b"\xff" * 124 + b"%04d" % n for n in range(4000)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import pairwise
 
 import numpy as np
+import pytest
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.views import dedup_expiry
@@ -37,6 +38,7 @@ def ids(partition: BarePartition) -> list[bytes]:
     return [name for name in names if partition.state.dedup.last(name) is not None]
 
 
+@pytest.mark.long
 def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(monkeypatch):
     monkeypatch.setattr(dedup_expiry, "_BACKLOG", 1000, raising=False)
     partition = BarePartition()
@@ -55,6 +57,7 @@ def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(monkeypatch):
     assert max(before - after for before, after in pairwise(left)) <= 2000
 
 
+@pytest.mark.long
 def test_the_space_of_ids_is_freed_a_window_after_their_events_end():
     partition = BarePartition()
     partition.publish(*[0] * 5000)

@@ -78,6 +78,7 @@ class Model:
             assert (self.index.find(ids) or [None] * len(ids)) == list(map(live.get, ids))
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize(("seed", "window"), [(0, 0), (1, 100), (2, 400), (3, 10_000)])
 def test_lookups_are_right_at_every_step_of_a_checkpoint_and_after_a_crash_there(seed, window):
@@ -104,6 +105,7 @@ def test_lookups_are_right_at_every_step_of_a_checkpoint_and_after_a_crash_there
     assert [key for key, _ in model.store.scan()] == [b"ended:all", b"ids:"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 def test_merges_keep_up_with_new_tables():
     index, _ = filled(300, 24)

@@ -61,6 +61,7 @@ async def test_events_fire_in_order_of_due_time_then_offset(client):
     assert [d.arrived_ms for d in got] == [sooner, sooner, later, later]
 
 
+@pytest.mark.long
 async def test_each_timer_fires_on_its_exact_millisecond(client):
     dues = [START_MS + 1 + i * 37 for i in range(700)]
     await client.publish(*(event(f"e{i}", due) for i, due in enumerate(dues)))
@@ -163,6 +164,7 @@ async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(client)
     assert names == ["new", "t"]
 
 
+@pytest.mark.long
 async def test_a_long_backlog_is_sent_in_turns(clock, monkeypatch):
     sent: list[int] = []
     deliver = Sender.send
@@ -181,6 +183,7 @@ async def test_a_long_backlog_is_sent_in_turns(clock, monkeypatch):
         assert max(sent) < 5000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("payload", [b"", bytes(5000)], ids=["small", "large"])
 async def test_expired_events_of_a_scattered_backlog_are_skipped(clock, payload):
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
@@ -198,6 +201,7 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(clock, payload)
         assert topic.settled == 300
 
 
+@pytest.mark.long
 async def test_groups_with_a_backlog_take_turns(clock, monkeypatch):
     monkeypatch.setattr(sender, "_TURN", 100)
     monkeypatch.setattr(sender, "_SOLE_STEP", 100)

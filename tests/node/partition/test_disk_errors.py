@@ -54,6 +54,7 @@ async def test_a_failed_metadata_write_ends_the_node_too(node, client):
     await node.crash()
 
 
+@pytest.mark.long
 async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recoverably(clock):
     for n in count(1):
         async with topic_broker(clock) as (node, client):
@@ -92,6 +93,7 @@ async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(no
     assert len(await client.events(10)) == 10
 
 
+@pytest.mark.long
 async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock):
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}", START_MS + 1000 * i) for i in range(60)))
@@ -140,6 +142,7 @@ async def publish_forever(client: RawClient) -> None:
                 await client.reply(request)
 
 
+@pytest.mark.long
 async def test_refused_publishes_do_not_starve_acks_and_timers_on_a_full_disk(clock):
     async with topic_broker(clock, **SMALL) as (node, client), trio.open_nursery() as nursery:
         due_ms = START_MS + 5000
@@ -223,6 +226,7 @@ async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock):
         assert {d.position for d in await client.drain(1)} == set(range(acked, 1001))
 
 
+@pytest.mark.long
 async def test_a_batch_too_large_for_the_segments_is_refused_not_fatal(clock):
     async with topic_broker(clock, segment_bytes=1_000_000) as (_, client):
         with pytest.raises(InvalidArgument, match="segment_bytes"):

@@ -38,6 +38,7 @@ async def end_long_timers(node, client):
     await days(node, client, 1, per_day=1)
 
 
+@pytest.mark.long
 @HOW
 @pytest.mark.parametrize("topic", [WINDOW, {**WINDOW, "retention_ms": 2 * DAY_MS}])
 async def test_a_long_timer_is_known_for_the_window_after_it_ends(clock, how, topic):
@@ -114,6 +115,7 @@ async def test_a_transaction_follows_the_same_rule(clock):
             assert (await db.get("t", "moved")).state == "pending"
 
 
+@pytest.mark.long
 async def test_a_rebuild_keeps_the_newer_event_of_a_reused_id(clock):
     """Retention copies the older event to a place in the log after the newer one."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
@@ -124,6 +126,7 @@ async def test_a_rebuild_keeps_the_newer_event_of_a_reused_id(clock):
         assert (await client.get("fired")).offset == new.first_offset
 
 
+@pytest.mark.long
 @HOW
 async def test_a_copy_of_a_cancelled_event_outlives_its_cancel_record_as_cancelled(clock, how):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
@@ -141,6 +144,7 @@ async def test_a_copy_of_a_cancelled_event_outlives_its_cancel_record_as_cancell
         assert 0 not in partition.timers.cancelled
 
 
+@pytest.mark.long
 async def test_a_new_leader_knows_the_ended_event(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         info = await nodes.topic(partitions=1, dedup_window_ms=20_000)

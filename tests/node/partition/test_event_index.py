@@ -92,6 +92,7 @@ def test_any_events_are_read_in_any_order(seed):
     assert indexed_log.index.usable() == list(indexed_log.index.files) != []
 
 
+@pytest.mark.long
 def test_no_flipped_bit_in_a_file_changes_an_event():
     """Check guarantee I14."""
     indexed_log = Indexed()

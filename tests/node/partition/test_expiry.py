@@ -65,6 +65,7 @@ async def test_a_retry_that_comes_due_during_a_sweep_waits_without_turns(node, c
     assert (await client.next_event()).attempt == 2
 
 
+@pytest.mark.long
 async def test_expired_events_are_settled_durably_and_cost_no_credit(node, client):
     rows = [expiring(f"e{n}", START_MS + 5) if n % 3 else event(f"e{n}") for n in range(1000)]
     await client.publish(*rows)
@@ -82,6 +83,7 @@ async def test_expired_events_are_settled_durably_and_cost_no_credit(node, clien
     assert await client.drain(HOUR_MS) == []
 
 
+@pytest.mark.long
 async def test_many_expired_events_do_not_block_a_live_one(node, client):
     for start in range(0, 9000, 3000):
         rows = (expiring(f"e{n}", START_MS + 5) for n in range(start, start + 3000))
@@ -93,6 +95,7 @@ async def test_many_expired_events_do_not_block_a_live_one(node, client):
     assert await counted(client) == (1, 9000)
 
 
+@pytest.mark.long
 async def test_there_is_no_further_attempt_after_the_expiry(clock):
     async with topic_broker(clock, max_attempts=3, ack_timeout_ms=30_000) as (node, client):
         expires_ms = START_MS + 20_000

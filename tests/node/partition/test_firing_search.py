@@ -9,6 +9,8 @@ from chronosdb.client import Event
 from chronosdb.wal import Log
 from tests.support.in_process import topic_broker
 
+pytestmark = pytest.mark.long
+
 
 async def test_every_event_is_found_however_it_came_to_fire(autojump_clock):
     rng = random.Random(1)

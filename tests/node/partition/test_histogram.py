@@ -6,6 +6,7 @@ import logging
 from itertools import pairwise
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ def counted(values: list[int]) -> list[int]:
     return [sum(low < value <= high for value in values) for low, high in pairwise(edges)]
 
 
+@pytest.mark.long
 @given(batches=st.lists(VALUES, max_size=4), single=VALUES)
 def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(batches, single):
     one = Histogram(BOUNDS)

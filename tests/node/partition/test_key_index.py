@@ -44,6 +44,7 @@ def reads(monkeypatch):
     return counts
 
 
+@pytest.mark.long
 @HOW
 async def test_a_search_reads_only_the_events_of_its_key(autojump_clock, reads, how):
     async with broker(autojump_clock, **NODE) as node:
@@ -132,6 +133,7 @@ async def test_keys_with_the_same_hash_are_told_apart(autojump_clock, monkeypatc
         assert await db.count_pending("t") == 80
 
 
+@pytest.mark.long
 async def test_retention_deletes_old_entries_and_keeps_carried_events(autojump_clock):
     async with broker(autojump_clock, **NODE) as node, node.library() as db:
         await db.create_topic("t", **SHORT)
@@ -152,6 +154,7 @@ def shown(events):
     return [(e.message_id, e.offset, e.position, e.schedule_ts, e.fired_ts) for e in events]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in (1, 2))])
 async def test_every_search_by_key_agrees_with_a_scan(autojump_clock, seed):
     rng = Random(seed)

@@ -67,6 +67,7 @@ async def test_a_key_filter_matches_only_the_exact_key(client):
     assert [i for _, i in await rows(client, key=b"abc")] == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("steady")
 async def test_a_cancelled_event_never_fires_and_stays_cancelled(node, client):
     await client.subscribe()
@@ -93,6 +94,7 @@ async def test_changing_a_fired_or_unknown_event_reports_its_state(client):
     assert await change(client, "nobody") == "not_found"
 
 
+@pytest.mark.long
 async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(node, client):
     await client.subscribe()
     await client.publish(event("a", node.now_ms + 1000))
@@ -108,6 +110,7 @@ async def test_an_event_cancelled_at_the_instant_it_is_due_does_not_fire(node, c
     assert await client.drain(HOUR_MS // 2) == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("steady")
 async def test_an_event_cannot_be_cancelled_in_the_group_that_fires_it(node, client):
     await client.subscribe()

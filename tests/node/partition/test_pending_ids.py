@@ -32,6 +32,7 @@ def duplicate(reply: m.Published) -> int | None:
     return array("q", reply.offsets)[0] if any(reply.duplicates) else None
 
 
+@pytest.mark.long
 @HOW
 async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(node, client, how):
     await client.publish(event("far", DUE_MS), event("moved", DUE_MS), event("soon", DUE_MS))
@@ -49,6 +50,7 @@ async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(node, cli
     assert saved_ids(node, "moved", "soon") == ["moved", "soon"]
 
 
+@pytest.mark.long
 @HOW
 async def test_the_id_is_free_and_its_row_gone_a_window_after_the_event_fired(node, client, how):
     await client.publish(event("far", DUE_MS))

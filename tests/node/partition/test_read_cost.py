@@ -55,6 +55,7 @@ def assert_cheap(reads, events, factor=2):
     assert 0 < reads.nbytes <= factor * events * PAYLOAD_BYTES
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "batch"), [(EVENTS, 250), (1000, 1)])
 async def test_a_new_group(clock, monkeypatch, count, batch):
     rows = scattered(count)
@@ -70,6 +71,7 @@ async def test_a_new_group(clock, monkeypatch, count, batch):
         assert reads.on_loop == 0
 
 
+@pytest.mark.long
 async def test_a_log_without_an_index_gets_one(clock, monkeypatch):
     rows = scattered()
     async with cold(clock, rows) as (node, client):
@@ -86,6 +88,7 @@ async def test_a_log_without_an_index_gets_one(clock, monkeypatch):
         assert_cheap(reads, EVENTS)
 
 
+@pytest.mark.long
 async def test_events_are_read_before_they_are_due(clock, monkeypatch):
     rows = scattered(1000, span_ms=100)
     async with cold(clock, rows, record_cache_bytes=4 << 20) as (node, client):
@@ -111,6 +114,7 @@ async def test_a_stalled_read_delays_no_other_topic(clock):
         assert await client.drain(10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("attempts", [1, 2], ids=["dead letter", "retry"])
 async def test_failed_deliveries(clock, monkeypatch, attempts):
     async with cold(clock, scattered(), max_attempts=attempts) as (node, client):
@@ -155,6 +159,7 @@ async def test_counting_by_key(clock, monkeypatch):
         assert reads.on_loop == 0
 
 
+@pytest.mark.long
 async def test_get_duplicate_and_reschedule(clock, monkeypatch):
     rows = scattered()
     async with cold(clock, rows) as (node, client), node.library() as db:
@@ -196,6 +201,7 @@ async def test_more_cold_duplicates_than_one_write_group_reads_for(clock):
         assert [(await client.reply(r)).first_offset for r in requests] == list(range(50))
 
 
+@pytest.mark.long
 async def test_events_that_retention_has_rewritten(clock, monkeypatch):
     rows = [row._replace(due_ms=row.due_ms + 3_600_000) for row in scattered()]
     async with cold(clock, rows, retention_ms=50_000, dedup_window_ms=1000) as (node, client):

@@ -6,6 +6,7 @@ import gc
 import tracemalloc
 
 import numpy as np
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -31,6 +32,7 @@ def fired(start: int, size: int) -> Fired:
     return Fired(Due(numbers, numbers), start)
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.tuples(
@@ -64,6 +66,7 @@ def test_the_oldest_record_is_evicted_first(steps):
             assert found == [expected] * 4 + [None]
 
 
+@pytest.mark.long
 def test_the_limit_includes_the_object_overhead_of_small_records():
     cached = CachedRecords(RecordCache(1 << 20), FIRST.log_id)
     tracemalloc.start()

@@ -75,6 +75,7 @@ async def test_pending_events_survive_two_crashes_in_a_row(node, client):
     assert (await client.next_event()).arrived_ms == START_MS + 10_000
 
 
+@pytest.mark.long
 async def test_twenty_restarts_lose_and_duplicate_nothing(node, client):
     await client.subscribe()
     for i in range(20):
@@ -148,6 +149,7 @@ async def test_views_thrown_away_are_rebuilt_to_the_same_state(clock, stop):
         assert all(offset is not None for offset in with_views["ids"])
 
 
+@pytest.mark.long
 async def test_checkpoints_during_a_rebuild_give_the_same_state(clock):
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):
         ids = await run_workload(node)

@@ -55,6 +55,7 @@ async def test_a_late_retry_changes_nothing(node, client, db):
         assert await pending(db) == [b"3"]
 
 
+@pytest.mark.long
 async def test_any_node_replaces_and_a_new_leader_recognizes_retries(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         topic = await nodes.topic(partitions=1)

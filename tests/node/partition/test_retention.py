@@ -54,18 +54,21 @@ running = fixture_of(topic_broker, topic=SHORT, **NODE)
 node, client = parts_of("running", 2)
 
 
+@pytest.mark.long
 async def test_without_a_limit_nothing_is_ever_deleted(clock):
     async with topic_broker(clock, **NODE) as (node, client):
         await days(node, client, 30)
         assert first_offset(node) == 0
 
 
+@pytest.mark.long
 async def test_segments_older_than_retention_are_deleted(node, client):
     await days(node, client, 30)
     assert segments(node) <= 5
     assert 30 * 4 - 5 * 8 <= first_offset(node) <= 30 * 4 - 2 * 4
 
 
+@pytest.mark.long
 async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_window(clock):
     topic = {"dedup_window_ms": DAY_MS, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
@@ -77,6 +80,7 @@ async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_win
         assert again.duplicates
 
 
+@pytest.mark.long
 @HOW
 async def test_pending_events_are_carried_and_fire_once_at_their_time(node, client, how):
     due = {f"far {n}": START_MS + (41 + n) * DAY_MS for n in range(10)}
@@ -99,6 +103,7 @@ async def test_pending_events_are_carried_and_fire_once_at_their_time(node, clie
     assert await client.drain(1000) == []
 
 
+@pytest.mark.long
 @HOW
 async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(node, client, how):
     far = START_MS + 100 * DAY_MS
@@ -120,6 +125,7 @@ async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(node, clie
     await fired(node, client, {name: START_MS + at * DAY_MS for name, at in due.items()})
 
 
+@pytest.mark.long
 async def test_a_fired_event_keeps_its_new_due_time_for_as_long_as_it_is_stored(node, client):
     def saved():
         return list(node.views.store.namespaced(FIRST.log_id + b"timer:over:").scan())
@@ -140,6 +146,7 @@ async def test_a_fired_event_keeps_its_new_due_time_for_as_long_as_it_is_stored(
     assert saved() == []
 
 
+@pytest.mark.long
 @HOW
 async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(node, client, how):
     await days(node, client, 1)
@@ -156,6 +163,7 @@ async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(no
     assert [d.offset for d in await all_of(client, "slow")] == list(range(84, 104))
 
 
+@pytest.mark.long
 @HOW
 async def test_earliest_means_the_oldest_retained_event(node, client, db, how):
     await days(node, client, 20)
@@ -177,6 +185,7 @@ async def test_earliest_means_the_oldest_retained_event(node, client, db, how):
         await anext(db.replay("t", start=start - 1))
 
 
+@pytest.mark.long
 @HOW
 async def test_events_that_fired_after_the_deleted_segments_are_carried(clock, how):
     async with (
@@ -224,6 +233,7 @@ async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(clock, h
         assert [e.offset async for e in db.replay("t", **options)] == list(range(10))
 
 
+@pytest.mark.long
 async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(clock):
     async with topic_broker(clock, topic=SHORT, **NODE, max_attempts=1000) as (node, client):
         await days(node, client, 10)
@@ -240,6 +250,7 @@ async def test_retries_and_attempts_survive_segment_deletion_and_a_rebuild(clock
         assert late.offset == 40
 
 
+@pytest.mark.long
 async def test_retention_keeps_unhandled_dead_letters(clock):
     async with topic_broker(
         clock,
@@ -262,6 +273,7 @@ async def test_retention_keeps_unhandled_dead_letters(clock):
         assert len(page.positions.cast("q")) == 20
 
 
+@pytest.mark.long
 async def test_repeated_carrying_does_not_accumulate_copies(node, client):
     await client.publish(*(event(f"far {n}", START_MS + 1000 * DAY_MS) for n in range(100)))
     await days(node, client, 60)
@@ -270,6 +282,7 @@ async def test_repeated_carrying_does_not_accumulate_copies(node, client):
     assert 1 <= len(list(store.scan())) <= 8
 
 
+@pytest.mark.long
 async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(node, client):
     for n in range(10):
         await client.publish(event(f"far {n}", node.now_ms + 6 * DAY_MS))
@@ -343,6 +356,7 @@ async def test_a_group_created_during_a_pass_gets_every_retained_event(node, cli
     assert first.position == open_log(node.disk).segments()[0].start.position
 
 
+@pytest.mark.long
 async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(node, client):
     """This includes events that an earlier pass carried and the interrupted pass did not."""
     due = [START_MS + n * 3 * HOUR_MS for n in range(32, 96)]

@@ -39,6 +39,7 @@ async def test_a_stalled_partition_does_not_block_retention_of_others(clock):
         assert segments(node, 0) == 1
 
 
+@pytest.mark.long
 async def test_pending_events_above_retention_bytes_are_not_carried_every_minute(clock):
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):
@@ -55,6 +56,7 @@ async def test_pending_events_above_retention_bytes_are_not_carried_every_minute
         assert (await client.get("far 0 0")).state == "pending"
 
 
+@pytest.mark.long
 async def test_carried_events_are_deleted_soon_after_they_fire(clock):
     topic = {"dedup_window_ms": 1000, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **NODE) as (node, client):

@@ -79,6 +79,7 @@ def logs(draw: st.DrawFn) -> list[SegmentInfo]:
     return found
 
 
+@pytest.mark.long
 @settings(max_examples=300)
 @given(
     logs(),

@@ -80,6 +80,7 @@ async def test_a_pass_stops_when_the_disk_fills_up(clock):
         assert not carries(node)
 
 
+@pytest.mark.long
 async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock):
     async with topic_broker(
         clock, topic=SHORT, segment_bytes=64 * 1024, idle_timeout_ms=1 << 40

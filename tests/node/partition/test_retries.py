@@ -190,6 +190,7 @@ async def test_an_event_that_used_up_its_attempts_goes_to_the_dead_letter_topic(
         assert await client.drain(200_000) == []
 
 
+@pytest.mark.long
 async def test_dead_letters_are_batched_to_keep_up_on_a_slow_disk(clock):
     async with topic_broker(clock, topic=FAST | {"max_attempts": 1}) as (node, client):
         await client.publish(*(event(f"e{n}") for n in range(500)))
@@ -241,6 +242,7 @@ async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None
     await client.reconnect()
 
 
+@pytest.mark.long
 async def test_a_crash_between_copy_and_settle_leaves_exactly_one_dead_letter(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.publish(event("a"))

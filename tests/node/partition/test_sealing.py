@@ -79,6 +79,7 @@ async def test_an_idle_log_comes_to_rest(node, client, how):
     assert (await client.get("a")).state == "pending"
 
 
+@pytest.mark.long
 async def test_segments_do_not_pile_up_behind_a_pinned_one(node, client):
     await all_of(client, "forgotten")
     await client.reconnect()
@@ -87,6 +88,7 @@ async def test_segments_do_not_pile_up_behind_a_pinned_one(node, client):
     assert segments(node) <= 5
 
 
+@pytest.mark.long
 async def test_a_size_limit_below_the_segment_size_applies(clock):
     topic = {"dedup_window_ms": DAY_MS, "retention_bytes": 20_000}
     async with topic_broker(clock, topic=topic, **LARGE) as (node, client):
@@ -102,6 +104,7 @@ async def test_nothing_is_sealed_early_before_the_upgrade_is_finalized(clock, mo
         assert Kind.SEAL not in {record.kind for record in open_log(node.disk).scan()}
 
 
+@pytest.mark.long
 async def test_a_retention_that_is_set_later_deletes_old_events_at_once(clock):
     async with topic_broker(clock, **LARGE) as (node, client):
         for n in range(9):
@@ -131,6 +134,7 @@ async def test_lowering_retention_frees_a_full_disk(clock, crash):
         assert (await client.get("far")).state == "pending"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("full", [False, True])
 async def test_all_replicas_delete_the_same_records(clock, full):
     async with cluster(clock) as nodes, nodes.library() as db:

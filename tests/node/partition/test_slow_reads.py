@@ -44,6 +44,7 @@ async def test_publishes_go_on_while_every_move_of_the_window_is_slow(clock, mon
         assert reads.count >= 5
 
 
+@pytest.mark.long
 async def test_a_repeated_batch_reads_each_block_of_ids_once(clock, monkeypatch):
     async with broker(clock) as node:
         events = batch(node, 4000)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +14,7 @@ INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
 OFFSET = st.integers(0, (1 << 63) - 1)
 
 
+@pytest.mark.long
 @given(rows=st.lists(st.tuples(INT64, OFFSET), min_size=1))
 def test_timers_round_trip_in_order(rows):
     due = Due(*np.array(rows, dtype=np.int64).T.copy())

@@ -77,6 +77,7 @@ async def test_a_late_ack_resumes_first_deliveries(clock):
         assert (await client.next_event(within_ms=10)).message_id == "next"
 
 
+@pytest.mark.long
 async def test_a_stalled_target_delays_no_other_and_loses_nothing(clock):
     async with topic_broker(clock, max_attempts=1) as (node, client):
         committer, reader = await stall_target(node, client)

@@ -51,6 +51,7 @@ async def cost_of_one_group(
     return max(costs)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("what", ["cancelled", "repeated"])
 async def test_the_costs_of_a_bulk_request_and_many_publishes_add_rather_than_multiply(
     node, client, costs, what

@@ -36,6 +36,7 @@ running = fixture_of(_two)
 a, b, hosts = parts_of("running", 3)
 
 
+@pytest.mark.long
 async def test_frames_arrive_in_order_both_ways(a, b):
     bodies = [bytes([n]) * (n * 1000) for n in range(200)]
     assert all(a.send("b", body) for body in bodies)
@@ -76,6 +77,7 @@ async def test_peers_reconnect_within_seconds_of_healing(a, b, hosts):
     assert b.received == [("a", b"again")]
 
 
+@pytest.mark.long
 async def test_a_slow_large_frame_does_not_time_out_the_connection(a, b, hosts):
     hosts.bytes_per_s = 50_000
     bodies = [bytes([n]) * 3_000_000 for n in range(2)]

@@ -19,6 +19,7 @@ from chronosdb.node.peers.frames import (
 KEY = b"k" * 32
 
 
+@pytest.mark.long
 @given(st.lists(st.binary(max_size=50)), st.integers(1, 20))
 def test_frames_are_reassembled_from_any_chunk_size(bodies, step):
     reader = FrameReader()

@@ -179,6 +179,7 @@ async def test_a_malformed_body_closes_only_its_connection(channel, body):
         await port.still_works()
 
 
+@pytest.mark.long
 async def test_trickling_bytes_does_not_extend_the_handshake_deadline(monkeypatch):
     monkeypatch.setattr(listener, "_HANDSHAKE_S", 0.2)
     async with _port() as port:
@@ -192,6 +193,7 @@ async def test_trickling_bytes_does_not_extend_the_handshake_deadline(monkeypatc
         await port.still_works()
 
 
+@pytest.mark.long
 async def test_half_open_connections_do_not_block_peers():
     async with _port() as port:
         await port.still_works()

@@ -15,6 +15,8 @@ from chronosdb.client.replay.options import ORDERS
 from chronosdb.wire import messages as m
 from tests.support.in_cluster import cluster
 
+pytestmark = pytest.mark.long
+
 COUNT = 200
 
 

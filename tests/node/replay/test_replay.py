@@ -169,6 +169,7 @@ async def test_frame_size_is_bounded_for_large_unordered_events(client) -> None:
     assert all(len(batch.blob) <= 64 * 1024 for batch in batches)
 
 
+@pytest.mark.long
 async def test_a_stalled_replay_does_not_block_other_clients(node, client) -> None:
     for n in range(40):
         await client.publish(event(f"e{n}", payload=bytes(500_000)))
@@ -376,6 +377,7 @@ async def test_a_missing_topic_or_partition_fails_but_an_empty_range_does_not(
         assert await ids(db.replay("t", by="scheduled", end=0)) == []
 
 
+@pytest.mark.long
 async def test_time_order_is_limited_to_64_partitions_at_once(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await db.create_topic("wide", partitions=MAX_REPLAYS + 1)

@@ -83,6 +83,7 @@ async def test_deletion_during_a_replay_reports_the_oldest_remaining_offset(
         retention.cut(0)
 
 
+@pytest.mark.long
 async def test_a_replay_without_a_start_begins_at_the_oldest_event(
     clock: MockClock, retention: FakeRetention
 ) -> None:

@@ -11,6 +11,8 @@ from chronosdb.wal import LogOptions
 from tests.node.replication.cluster import Host, ReplicaCluster, publish, world
 from tests.support.soak import soak_after
 
+pytestmark = pytest.mark.long
+
 GROUPS = 150
 
 

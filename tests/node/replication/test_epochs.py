@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.node.partition.views.epochs import EpochHistory, Extent, common_prefix_end
+
+pytestmark = pytest.mark.long
 
 #: A record: its epoch, and a number that no other record has.
 _Log = list[tuple[int, int]]

@@ -172,6 +172,7 @@ async def test_a_disk_failure_stops_only_the_followers_node(three) -> None:
     assert await publish(leader, "two") == Placement(1)
 
 
+@pytest.mark.long
 async def test_a_follower_with_a_full_disk_lags_and_then_catches_up(three) -> None:
     leader = await three.leader()
     await three.settled()
@@ -196,6 +197,7 @@ async def _fill(w: ReplicaCluster, count: int) -> None:
             await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
 
 
+@pytest.mark.long
 async def test_followers_apply_the_leaders_retention_and_keep_pending_events(
     autojump_clock: MockClock,
 ) -> None:
@@ -245,6 +247,7 @@ async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: M
         assert list(leader.groups) == ["late"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("diverged", [False, True])
 async def test_divergence_is_detected_after_retention_deleted_its_epochs(autojump_clock, diverged):
     async with world(autojump_clock, "a", "b", **SMALL) as w:
@@ -265,6 +268,7 @@ async def test_divergence_is_detected_after_retention_deleted_its_epochs(autojum
         assert [manifest.from_lsn for manifest in found] == [shared_lsn] * diverged
 
 
+@pytest.mark.long
 async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         await w.leader()

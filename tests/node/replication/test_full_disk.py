@@ -21,6 +21,8 @@ from tests.node.replication.cluster import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long
+
 
 def _exhaust(disk):
     """Leave no free space, even after the replica deletes its event indexes to make some."""

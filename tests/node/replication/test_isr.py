@@ -19,6 +19,7 @@ _SYNCED = st.dictionaries(st.sampled_from(_NODES), st.integers(0, 9))
 _ISR = st.sets(st.sampled_from(_NODES), min_size=1).map(sorted)
 
 
+@pytest.mark.long
 @given(_ISR, _SYNCED)
 def test_the_watermark_is_the_highest_lsn_on_a_quorum_and_the_leader(
     isr: list[str], synced: dict[str, int]
@@ -32,6 +33,7 @@ def test_the_watermark_is_the_highest_lsn_on_a_quorum_and_the_leader(
     assert len(more) < quorum.quorum(len(isr)) or leader not in more
 
 
+@pytest.mark.long
 @given(_ISR, _ISR, _SYNCED)
 def test_the_watermark_holds_for_both_isrs_during_a_change(
     isr: list[str], other: list[str], synced: dict[str, int]
@@ -41,6 +43,7 @@ def test_the_watermark_holds_for_both_isrs_during_a_change(
     assert quorum.holds(other, synced, both)
 
 
+@pytest.mark.long
 @given(_ISR, st.permutations(_NODES), _SYNCED, st.integers(0, 9), st.integers(1, 3))
 def test_shrinking_keeps_min_insync_and_a_quorum(
     isr: list[str], lagging: list[str], synced: dict[str, int], high: int, min_insync: int
@@ -51,6 +54,7 @@ def test_shrinking_keeps_min_insync_and_a_quorum(
     )
 
 
+@pytest.mark.long
 @given(_ISR, _SYNCED, st.sets(st.sampled_from(_NODES)), st.integers(0, 9))
 def test_growing_adds_one_replica_that_has_all_committed_records(
     isr: list[str], synced: dict[str, int], level: set[str], high: int
@@ -74,6 +78,7 @@ def _isr(w: ReplicaCluster) -> tuple[str, ...]:
     return w.assignments[FIRST].isr
 
 
+@pytest.mark.long
 async def test_a_dead_follower_leaves_the_isr_and_rejoins_after_catching_up(three) -> None:
     leader = await three.leader()
     await three.settled()
@@ -201,6 +206,7 @@ async def test_a_reassigned_replica_leaves_the_isr(three) -> None:
     assert list(status.lag) == ["c"]
 
 
+@pytest.mark.long
 async def test_catch_up_is_rate_limited(autojump_clock: MockClock) -> None:
     options = ReplicationOptions(
         catch_up_bytes_per_s=10_000, lag_max_ms=500, append_bytes=1000, piece_bytes=10_000
@@ -218,6 +224,7 @@ async def test_catch_up_is_rate_limited(autojump_clock: MockClock) -> None:
         assert 9 < trio.current_time() - began < 30
 
 
+@pytest.mark.long
 async def test_an_idle_healthy_partition_is_not_polled(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

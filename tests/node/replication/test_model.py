@@ -11,6 +11,7 @@ from tests.node.replication.model import MACHINE_RULES, RULES, Lost, OnOneDisk, 
 _STEPS = 60
 
 
+@pytest.mark.long
 def test_every_later_leader_has_all_committed_records() -> None:
     lives = [run(seed, _STEPS) for seed in range(1500)]
     assert sum(len(model.committed) for model in lives) > 3000
@@ -43,6 +44,7 @@ def _live(rule: str, first: int) -> None:
         run(seed, _STEPS, broken=rule)
 
 
+@pytest.mark.long
 def test_a_commit_is_on_two_machines_and_is_safe_beside_older_nodes() -> None:
     lives = [run_on_machines(seed, _STEPS) for seed in range(400)]
     assert sum(len(model.committed) for model in lives) > 400

@@ -26,6 +26,8 @@ from tests.node.replication.cluster import (
     world,
 )
 
+pytestmark = pytest.mark.long
+
 
 class _Member(Member):
     """A group member that records the positions delivered to it."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -42,6 +43,7 @@ async def test_an_idle_follower_syncs_within_the_interval(autojump_clock: MockCl
         assert (await w.leader()).find(b"one") is not None
 
 
+@pytest.mark.long
 async def test_a_follower_syncs_rewritten_state_before_deleting_segments(
     autojump_clock: MockClock,
 ) -> None:

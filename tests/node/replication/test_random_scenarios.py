@@ -8,6 +8,7 @@ from tests.node.replication.scenarios import run
 from tests.support.soak import soak_after
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(1, [1, 2]))
 def test_nothing_that_was_acknowledged_is_lost(seed: int) -> None:
     life = run(seed, chaos_s=8)

@@ -62,6 +62,7 @@ def _reads(host: Host, records: list[Record]) -> bool:
         return False
 
 
+@pytest.mark.long
 async def test_corruption_found_by_a_reader_is_repaired_without_failover(
     autojump_clock: MockClock,
 ) -> None:
@@ -78,6 +79,7 @@ async def test_corruption_found_by_a_reader_is_repaired_without_failover(
         assert w.leading()[0][0] is w["a"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("place", [3, -20])
 async def test_corruption_is_repaired_when_a_replica_opens(
@@ -122,6 +124,7 @@ async def test_a_follower_resumes_applying_after_a_repair(autojump_clock: MockCl
         assert w.assignments[FIRST].isr == ("a", "b", "c")
 
 
+@pytest.mark.long
 async def test_a_leader_that_needs_a_corrupt_record_steps_down(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w)
@@ -147,6 +150,7 @@ async def test_a_leader_that_needs_a_corrupt_record_steps_down(autojump_clock: M
         assert await publish(await w.leader(), "after") == Placement(200)
 
 
+@pytest.mark.long
 async def test_a_corrupt_replica_waits_unchanged_for_a_repair_source(
     autojump_clock: MockClock,
 ) -> None:
@@ -171,6 +175,7 @@ async def test_a_corrupt_replica_waits_unchanged_for_a_repair_source(
         assert set(await w.fence(FIRST, w.assignments[FIRST].epoch)) == {"a", "b", "c"}
 
 
+@pytest.mark.long
 async def test_an_unrepairable_log_is_quarantined_and_replicated_again(
     autojump_clock: MockClock,
 ) -> None:
@@ -189,6 +194,7 @@ async def test_an_unrepairable_log_is_quarantined_and_replicated_again(
         assert set(await w.fence(FIRST, 1)) == {"a", "b", "c"}
 
 
+@pytest.mark.long
 async def test_a_stale_high_watermark_does_not_make_a_replica_a_witness(
     autojump_clock: MockClock,
 ) -> None:
@@ -213,6 +219,7 @@ async def test_a_stale_high_watermark_does_not_make_a_replica_a_witness(
         assert await w.elect() == "a"
 
 
+@pytest.mark.long
 async def test_a_quarantined_replica_loses_credit_for_its_old_log(
     autojump_clock: MockClock,
 ) -> None:
@@ -232,6 +239,7 @@ async def test_a_quarantined_replica_loses_credit_for_its_old_log(
         assert await w.elect() == "b"
 
 
+@pytest.mark.long
 async def test_a_log_with_commits_that_the_leader_lost_is_quarantined(
     autojump_clock: MockClock,
 ) -> None:
@@ -270,6 +278,7 @@ async def test_no_cached_events_survive_a_quarantine(two) -> None:
     assert leader.events.reader().fired([(0, 1)]).due_ms.tolist() == [START_MS + 2]
 
 
+@pytest.mark.long
 async def test_a_newer_epoch_cancels_a_pending_quarantine(autojump_clock: MockClock) -> None:
     """The newer leader may have the records."""
     async with world(autojump_clock, "a", "b", log_options=SMALL) as w:

@@ -282,6 +282,7 @@ async def test_idle_partitions_send_no_requests(autojump_clock: MockClock) -> No
         assert asked == []
 
 
+@pytest.mark.long
 async def test_appends_of_many_partitions_share_a_request(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", partitions=50, start=False) as w:
         for host in w.nodes.values():
@@ -301,6 +302,7 @@ async def test_appends_of_many_partitions_share_a_request(autojump_clock: MockCl
         assert 1 <= len(asked) <= 25
 
 
+@pytest.mark.long
 async def test_busy_replicas_do_not_delay_responses_for_the_others(
     autojump_clock: MockClock,
 ) -> None:

@@ -16,6 +16,7 @@ from tests.node.replication.cluster import FIRST, publish, world
 from tests.support.soak import soak
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("events", "nbytes", "times"), [(200, 10_000, 3), soak(1, 5_000_000, 20)])
 async def test_a_failing_follower_is_retried_with_backoff(
     events: int, nbytes: int, times: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
@@ -55,6 +56,7 @@ async def test_sending_resumes_when_other_traffic_has_drained(two) -> None:
         assert await publish(leader, "one") == Placement(0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("events", "nbytes"), [soak(20, 500_000), (2, 4_000_000)])
 async def test_a_follower_on_a_slow_link_catches_up(two, events: int, nbytes: int) -> None:
     """One append takes longer than the base request timeout."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from tests.support.cluster_consumer import publish
 from tests.support.raw_client import event
 
 
+@pytest.mark.long
 async def test_replicas_accept_records_larger_than_their_segments(nodes) -> None:
     info = await nodes.topic(partitions=1)
     with trio.fail_after(60):

@@ -35,6 +35,7 @@ async def test_accumulated_drift_wakes_waiters(clock: MockClock) -> None:
     assert late_ms <= 6
 
 
+@pytest.mark.long
 async def test_a_long_wait_never_ends_late(clock: MockClock) -> None:
     """With `watch` running, the wait returns early exactly once."""
     del clock

@@ -101,6 +101,7 @@ async def test_a_deadline_that_a_callback_sets_is_noticed(monkeypatch):
             await trio.sleep_forever()
 
 
+@pytest.mark.long
 @driven
 async def test_a_timer_is_kept_to_less_than_a_millisecond_and_never_early():
     """Takes the best of many tries, to tolerate load. epoll rounds these waits up by 0.9 ms."""

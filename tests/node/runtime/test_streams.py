@@ -39,6 +39,7 @@ async def test_send_now_sends_a_short_message_whole() -> None:
         assert await client.receive_some() == b"hello"
 
 
+@pytest.mark.long
 async def test_send_all_completes_a_partial_send_now() -> None:
     async with connection() as (served, client), trio.open_nursery() as nursery:
         sent = served.send_now(_LARGE)

@@ -23,6 +23,8 @@ from tests.support.in_cluster import Node, cluster
 from tests.support.raw_client import RawClient, event
 from tests.support.schedule_owner import SECOND_MS, spec
 
+pytestmark = pytest.mark.long
+
 
 async def set_paused(client: RawClient, *, paused: bool) -> None:
     """Pause or resume the schedule, retrying until a scheduler is available."""
@@ -81,7 +83,6 @@ async def test_a_pause_cancels_pending_events_on_all_nodes(nodes) -> None:
     assert await member.drain(10_000) == []
 
 
-@pytest.mark.long
 async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> None:
     member = await begun(nodes)
     got = await member.drain(5_300)
@@ -93,7 +94,6 @@ async def test_a_new_scheduler_continues_without_gaps_or_duplicates(nodes) -> No
     assert len(got) >= 24
 
 
-@pytest.mark.long
 async def test_a_new_scheduler_does_not_duplicate_unrecorded_occurrences(
     nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,7 +134,6 @@ async def test_changes_wait_out_the_grace_period_of_a_new_scheduler(nodes) -> No
     assert await member.drain(10_000) == []
 
 
-@pytest.mark.long
 async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -121,6 +121,7 @@ async def test_a_change_that_failed_half_way_is_finished_when_it_is_repeated(
     assert [d.payload for d in got] == [b"old"] * 10 + [b"new"] * 10
 
 
+@pytest.mark.long
 async def test_jittered_events_survive_a_replacement_but_not_a_deletion(one) -> None:
     await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS)
     got = await one.receive_for(2 * MINUTE_MS + 500)
@@ -147,6 +148,7 @@ async def test_resuming_after_a_failed_pause_duplicates_nothing(
     assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(1, 21)]
 
 
+@pytest.mark.long
 async def test_a_deletion_that_failed_half_way_is_finished_when_it_is_repeated(
     one, refused_cancels: list[int]
 ) -> None:
@@ -187,6 +189,7 @@ async def test_a_schedule_may_begin_paused(one) -> None:
     assert len(await one.receive_for(10 * SECOND_MS + 500)) == 10
 
 
+@pytest.mark.long
 async def test_a_pause_cancels_events_delayed_by_jitter(one) -> None:
     await one.put(cron="* * * * * *", jitter_ms=60_000)
     await one.receive_for(2 * MINUTE_MS)
@@ -194,6 +197,7 @@ async def test_a_pause_cancels_events_delayed_by_jitter(one) -> None:
     assert await one.receive_for(5 * MINUTE_MS) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 async def test_a_pause_drops_only_the_delayed_events_that_fall_due_in_it(one, restarts) -> None:
     await one.put("steady", cron="* * * * * *", jitter_ms=60_000)
@@ -237,6 +241,7 @@ async def test_schedules_are_deleted_with_their_topic(node, client) -> None:
     await one.node.wait(MINUTE_MS)
 
 
+@pytest.mark.long
 async def test_schedules_are_listed_in_pages_by_name(one) -> None:
     names = [f"s{n:03}" for n in range(230)]
     for name in names:

@@ -42,6 +42,7 @@ async def test_an_interval_fires_on_the_millisecond(one) -> None:
     assert [d.message_id for d in got] == ids
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("steady")
 async def test_cron_fires_by_the_clock_of_its_zone(one) -> None:
     """Half past eight in Calcutta is three o'clock in UTC."""
@@ -50,6 +51,7 @@ async def test_cron_fires_by_the_clock_of_its_zone(one) -> None:
     assert got.arrived_ms % DAY_MS == 3 * HOUR_MS
 
 
+@pytest.mark.long
 async def test_events_are_published_shortly_before_they_are_due(one) -> None:
     schedule = await one.put(every_ms=HOUR_MS)
     first = f"s/{schedule.generation}/{START_MS + HOUR_MS}"
@@ -115,6 +117,7 @@ async def test_missed_occurrences_follow_the_catch_up_policy(
     assert [ms for ms in got if ms > back_ms] == [newest + MINUTE_MS, newest + 2 * MINUTE_MS]
 
 
+@pytest.mark.long
 async def test_a_large_backlog_does_not_delay_other_schedules(one) -> None:
     await one.put("busy", cron="* * * * * *", end_ms=START_MS + HOUR_MS)
     await one.put("other", cron="*/10 * * * * *", catch_up="none")
@@ -129,6 +132,7 @@ async def test_a_large_backlog_does_not_delay_other_schedules(one) -> None:
     assert len(other) == 3
 
 
+@pytest.mark.long
 async def test_recall_skips_occurrences_missed_during_the_downtime(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +174,7 @@ class Steps(trio.abc.Instrument):
         self.most = max(self.most, self._now)
 
 
+@pytest.mark.long
 async def test_a_restarted_node_yields_between_schedules(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,11 +217,13 @@ async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None
         assert (await one.get()).next_ms is None
 
 
+@pytest.mark.long
 async def test_a_start_in_the_past_only_aligns_the_interval(one) -> None:
     await one.put(every_ms=HOUR_MS, start_ms=START_MS - DAY_MS - MINUTE_MS)
     assert occurrences(await one.receive_for(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
 
 
+@pytest.mark.long
 async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(one) -> None:
     await one.put(cron="* * * * *", jitter_ms=30_000)
     await one.receive_for(5 * MINUTE_MS)
@@ -235,6 +242,7 @@ async def test_a_clock_step_forward_counts_as_downtime(one) -> None:
     assert occurrences(got) == [one.node.now_ms // HOUR_MS * HOUR_MS]
 
 
+@pytest.mark.long
 async def test_a_clock_set_back_fires_nothing_twice(one) -> None:
     await one.put(every_ms=MINUTE_MS)
     got = await one.receive_for(10 * MINUTE_MS + 500)
@@ -243,6 +251,7 @@ async def test_a_clock_set_back_fires_nothing_twice(one) -> None:
     assert occurrences(got) == [START_MS + n * MINUTE_MS for n in range(1, 16)]
 
 
+@pytest.mark.long
 async def test_many_schedules_share_rounds(clock: MockClock) -> None:
     async with topic_broker(clock, partitions=3) as (node, client):
         await client.subscribe()

@@ -9,7 +9,7 @@ from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, segments
 from tests.support.in_cluster import cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("segment_kind")
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("segment_kind")]
 
 
 @asynccontextmanager

@@ -15,6 +15,8 @@ from tests.node.scrub.support import corruption, segments
 from tests.support.in_cluster import cluster
 from tests.support.packing import block_bounds, faults, pack
 
+pytestmark = pytest.mark.long
+
 EVENTS = 240
 #: Long enough for a repair. The scrub begins only after a minute.
 REPAIR_S = 1.5
@@ -53,7 +55,6 @@ def records(node):
     return list(replica(node).log.scan())
 
 
-@pytest.mark.long
 async def test_each_fault_costs_at_most_one_failed_read(clock):
     async with packed(clock, scrub_rate_bytes=0) as (_, (leader, follower, _)):
         path = segments(leader)[0]

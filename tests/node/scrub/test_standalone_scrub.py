@@ -61,6 +61,7 @@ async def test_a_deleted_segment_is_reported_until_its_topic_is_deleted(node, db
 
 
 # A packed block would also hold a record that the next checkpoint needs, which stops the node.
+@pytest.mark.long
 @pytest.mark.parametrize("segment_kind", ["plain"], indirect=True)
 async def test_corruption_that_a_client_meets_is_reported_before_the_next_pass(autojump_clock):
     async with broker(autojump_clock, **DAILY) as node, node.library() as db:
@@ -99,6 +100,7 @@ async def test_a_transient_read_error_is_not_corruption(autojump_clock, caplog, 
 
 
 # It counts reads, and a packed segment needs more of them.
+@pytest.mark.long
 @pytest.mark.parametrize("segment_kind", ["plain"], indirect=True)
 async def test_a_pass_keeps_to_its_rate_and_resumes_after_a_power_cut(autojump_clock):
     async with broker(autojump_clock, **DAILY | {"scrub_rate_bytes": STEP_BYTES // 20}) as node:
@@ -151,6 +153,7 @@ async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(node, db):
     assert progress(node).timer_mismatches == 1
 
 
+@pytest.mark.long
 async def test_timers_that_change_during_the_check_are_not_lost(autojump_clock):
     settings = {
         "scrub_rate_bytes": STEP_BYTES,

@@ -53,6 +53,7 @@ async def observed(db, published):
     return found
 
 
+@pytest.mark.long
 async def test_the_copies_go_and_everything_else_stays(site):
     async with site() as (nodes, db):
         later_ms = nodes[0].now_ms + DAY_MS
@@ -100,6 +101,7 @@ async def test_relayed_effects_are_not_kept_in_each_partition(clock):
             assert [one.payload async for one in db.replay("next")] == [effect]
 
 
+@pytest.mark.long
 async def test_the_space_returns_after_each_split_and_the_events_stay(clock):
     published = events("job", 20_000)
     async with broker(clock) as node:
@@ -137,6 +139,7 @@ async def test_an_earlier_event_of_a_hidden_id_does_not_come_back(clock):
         assert await db.get("t", "id", key=own) == before
 
 
+@pytest.mark.long
 async def test_status_says_that_the_cleaning_waits_for_disk_space(site):
     async def waiting():
         notices = (await db.cluster.status()).notices or ()
@@ -202,6 +205,7 @@ async def test_a_backup_goes_on_across_the_cleaning_and_is_cleaned_when_restored
                 assert len(await drain(new)) == len(published)
 
 
+@pytest.mark.long
 async def test_the_copies_of_an_earlier_version_wait_for_the_finalization(autojump_clock):
     payloads = [one.payload for one in events("job")]
     async with mixed(autojump_clock, NAMES, level=FeatureLevel.V5) as nodes, nodes.library() as db:
@@ -216,6 +220,7 @@ async def test_the_copies_of_an_earlier_version_wait_for_the_finalization(autoju
         assert [counts(node, payloads) for node in nodes.running] == [{1}] * 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "one_in"), [(0, 8), *(soak(seed, 1) for seed in range(4))])
 def test_every_crash_state_of_the_cleaning_is_whole(seed, one_in):
     tally = CleaningScript(seed, one_in).run()

@@ -110,6 +110,7 @@ async def fill_megabytes(db, megabytes):
         await db.publish_many("t", [Event(payload=bytes(5000)) for _ in range(100)])
 
 
+@pytest.mark.long
 async def test_a_new_partition_opens_without_reading_its_copy(clock):
     async with broker(clock) as node, node.library() as db:
         await db.create_topic("t")
@@ -137,6 +138,7 @@ async def test_a_new_partition_loads_no_timers_that_have_fired(clock, monkeypatc
     assert not any(loaded)
 
 
+@pytest.mark.long
 async def test_no_leader_reads_its_log_while_the_copies_are_closed(clock, monkeypatch):
     scans = []
     monkeypatch.setattr(Division, "scan", lambda *arguments: scans.append(arguments))

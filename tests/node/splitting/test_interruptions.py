@@ -46,6 +46,7 @@ async def test_a_split_is_refused_without_disk_space(clock):
             await db.split_topic("t", 2)
 
 
+@pytest.mark.long
 async def test_a_long_job_that_could_not_be_resumed_makes_the_split_give_up(site):
     async with site(lease_grace_ms=0) as (nodes, db):
         await fill(db, "job")
@@ -76,6 +77,7 @@ async def test_a_cancelled_split_removes_its_copies_and_can_be_repeated(site):
         assert (await db.split_topic("t", 2)).partitions == 2
 
 
+@pytest.mark.long
 async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=1)

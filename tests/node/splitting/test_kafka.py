@@ -49,6 +49,7 @@ async def test_a_repeated_id_with_other_content_is_refused_in_every_partition(cl
         assert len(await stored(db)) == 1
 
 
+@pytest.mark.long
 async def test_records_for_the_former_count_follow_their_keys_once_and_in_order(clock):
     def batch(value):
         return [record(value, key=key.encode()) for key in KEYS]
@@ -175,6 +176,7 @@ async def test_a_transaction_is_placed_in_the_same_way(clock):
         assert sorted(await stored(db)) == [(0, KEY, b"informed"), (3, KEY, b"new"), (3, KEY, b"v")]
 
 
+@pytest.mark.long
 async def test_another_node_is_searched_and_sent_the_records(clock):
     async with kafka_cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
         key = next(key for key in KEYS if home(key, 6) == 3).encode()

@@ -12,6 +12,7 @@ def ids(*prefixes):
     return sorted(f"{prefix}-{key}" for prefix in prefixes for key in KEYS)
 
 
+@pytest.mark.long
 async def test_a_tail_follows_the_new_partitions(site):
     async with site() as (_, db), db.tail("t") as tail:
         await fill(db, "old")

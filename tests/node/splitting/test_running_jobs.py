@@ -58,6 +58,7 @@ async def split(db, partitions=4):
         await db.split_topic("t", partitions, max_pause=1)
 
 
+@pytest.mark.long
 async def test_a_job_keeps_its_lease_and_its_key_and_others_go_on(site):
     async with site(topic={"ack_timeout_ms": 2000}) as (_, db), join(db) as events:
         jobs = [await start(db, events, key, key) for key in (STAYS, MOVES)]
@@ -120,6 +121,7 @@ async def test_a_job_counts_once_against_the_concurrency(clock):
         assert await received(events, 2) == []
 
 
+@pytest.mark.long
 async def test_a_nack_keeps_its_delay_and_its_reason(site):
     async with site() as (_, db), join(db) as events:
         job = await start(db, events)
@@ -145,6 +147,7 @@ async def test_a_last_failure_makes_a_dead_letter(clock, how):
         assert letter.attempts == 2
 
 
+@pytest.mark.long
 async def test_a_transaction_commits_once_for_events_that_have_parted(site):
     async with site() as (_, db), join(db, "shared") as events:
         for key in (STAYS, MOVES, ALSO_MOVES):
@@ -172,6 +175,7 @@ async def test_a_lease_that_times_out_is_retried_and_commits_nothing(clock):
                 tx.publish("t", b"", message_id="effect")
 
 
+@pytest.mark.long
 async def test_an_erased_job_may_end_but_commits_nothing(site):
     async with site() as (_, db), join(db, "shared") as events:
         failing = await start(db, events, "failing")
@@ -186,6 +190,7 @@ async def test_an_erased_job_may_end_but_commits_nothing(site):
         assert await received(events, 1) == []
 
 
+@pytest.mark.long
 async def test_an_ack_counts_after_its_lease_has_ended(site):
     topic = {"ack_timeout_ms": 1000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
     async with site(topic=topic) as (_, db), join(db) as events:
@@ -199,6 +204,7 @@ async def test_an_ack_counts_after_its_lease_has_ended(site):
         assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_a_late_ack_spares_the_event_at_its_position_in_an_older_copy(site):
     topic = {"ack_timeout_ms": 1000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
     async with site(topic=topic) as (_, db), join(db) as events:
@@ -213,6 +219,7 @@ async def test_a_late_ack_spares_the_event_at_its_position_in_an_older_copy(site
         assert [one.lag for one in (await db.group("t", "g")).partitions] == [0, 1, 0, 0]
 
 
+@pytest.mark.long
 async def test_a_late_ack_of_a_range_is_passed_on_only_as_far_as_the_logs_agree(site):
     topic = {"ack_timeout_ms": 1000, "backoff_ms": 60_000, "backoff_max_ms": 60_000}
     async with site(topic=topic) as (_, db), join(db, "shared") as events:
@@ -243,6 +250,7 @@ async def test_a_client_that_cannot_resume_its_lease_is_waited_for(clock):
         await split(db)
 
 
+@pytest.mark.long
 async def test_the_job_of_a_worker_that_leaves_goes_to_another(site):
     async with site() as (_, db):
         async with join(db) as events:
@@ -253,6 +261,7 @@ async def test_the_job_of_a_worker_that_leaves_goes_to_another(site):
             assert await received(events, 1) == [("job", 2), ("next", 1)]
 
 
+@pytest.mark.long
 async def test_buffered_events_follow_at_once_and_use_no_attempt(site):
     async with site() as (_, db), join(db, "shared") as events:
         await start(db, events)
@@ -261,6 +270,7 @@ async def test_buffered_events_follow_at_once_and_use_no_attempt(site):
         assert await received(events, 0.5) == [("buffered", 1)]
 
 
+@pytest.mark.long
 async def test_verdicts_while_the_log_is_sealed_count(site):
     async def settle(job, number):
         await trio.sleep(0.01 * number)
@@ -276,6 +286,7 @@ async def test_verdicts_while_the_log_is_sealed_count(site):
         assert len([one async for one in db.dlq.list("t")]) == len(jobs) // 2
 
 
+@pytest.mark.long
 async def test_a_pulled_event_keeps_a_lease_that_was_extended(site):
     async with site(topic={"ack_timeout_ms": 2000}) as (nodes, db):
         api = Api(*nodes)
@@ -306,6 +317,7 @@ async def test_a_loan_outlasts_a_restart(clock, how):
         assert await received(events, 0.5) == [("next", 1)]
 
 
+@pytest.mark.long
 async def test_an_ack_reaches_a_partition_that_had_no_leader_then(clock):
     async with cluster(clock) as nodes, nodes.library(timeout_s=30) as db:
         await nodes.topic(partitions=1)
@@ -389,6 +401,7 @@ async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
             assert await received(events, 2) == [("job", 1)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_early", [True, False])
 async def test_a_stop_holds_through_a_split(site, is_early):
     async with site() as (_, db), join(db) as events:
@@ -407,6 +420,7 @@ async def test_a_stop_holds_through_a_split(site, is_early):
         assert (await db.story("t", "job")).of("g").state == "stopped"
 
 
+@pytest.mark.long
 async def test_the_stop_of_a_moved_job_outlasts_a_crash(clock):
     async with standalone(clock, max_attempts=1) as (node, db), join(db) as events:
         job = await start(db, events)

@@ -2,6 +2,7 @@
 
 from itertools import count
 
+import pytest
 import trio
 
 from chronosdb.client import Event, RestoreResult
@@ -9,6 +10,8 @@ from tests.node.splitting.support import KEYS, drain, fill, home
 from tests.support.feature_levels import NAMES, mixed
 from tests.support.in_process import broker
 from tests.support.searching import searchable
+
+pytestmark = pytest.mark.long
 
 
 async def test_events_ids_and_progress_carry_over(site):

@@ -88,6 +88,7 @@ async def test_a_receiver_gets_all_data_however_often_it_pauses(pki, wants_more:
     assert received == data
 
 
+@pytest.mark.long
 async def test_data_that_send_now_could_not_finish_is_sent_once(pki) -> None:
     data = Random(1).randbytes(8_000_000)
     async with connected(pki, client_context(pki.ca)) as (client, server):

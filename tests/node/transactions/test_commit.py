@@ -213,6 +213,7 @@ async def test_the_same_id_again_changes_nothing(autojump_clock):
             again.publish("t", b"late")
 
 
+@pytest.mark.long
 async def test_the_largest_transaction_commits_and_a_larger_one_is_refused(autojump_clock):
     async with stage(autojump_clock, inputs=0) as (_, db, _):
         async with db.transaction() as tx:

@@ -50,6 +50,7 @@ async def test_an_unconfirmed_effect_is_not_repeated_after_retention(
         assert partition_of(node, "t").outbox.backlog == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rebuilt", [False, True])
 async def test_an_unsent_effect_outlives_retention(autojump_clock, rebuilt):
     async with stage(autojump_clock, topic=BRIEF, segment_bytes=32_768) as (node, db, events):
@@ -62,6 +63,7 @@ async def test_an_unsent_effect_outlives_retention(autojump_clock, rebuilt):
         assert not [key for key, _ in node.views.open("", 0).scan() if b"receipt:" in key]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["t", "out"])
 async def test_effects_keep_their_order_through_a_failover(autojump_clock, victim):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
@@ -77,6 +79,7 @@ async def test_effects_keep_their_order_through_a_failover(autojump_clock, victi
         assert await stored(db) == numbers
 
 
+@pytest.mark.long
 async def test_a_stuck_target_has_a_bounded_backlog_and_delays_no_other(
     autojump_clock, monkeypatch
 ):
@@ -172,6 +175,7 @@ async def test_a_restore_has_each_effect_once(autojump_clock, target, nth):
         assert await stored(db, target) == [b"0", b"1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stalled", ["_send", "_confirm"], ids=["unsent", "unconfirmed"])
 async def test_a_restored_cluster_continues_the_relay(autojump_clock, monkeypatch, stalled):
     async def send(db, name):

@@ -25,6 +25,7 @@ async def test_a_quiet_webhooks_only_event_uses_its_attempts_by_timing_out(db, n
     assert len(net.receiver.calls) == 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("respond", "count", "options"),
     [(hang, 5, {}), (after(0, 503), 1, {}), (after(0, 503), 5, {"key": "only"})],
@@ -64,6 +65,7 @@ async def healthy_calls(clock, mode, broken):
         return sum(call.headers["chronos-key"] != "0" for call in done)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["fair", soak("shared")])
 @pytest.mark.parametrize(
     "broken",
@@ -78,6 +80,7 @@ async def test_with_one_of_ten_tenants_failing_the_others_keep_their_rate(clock,
     assert await healthy_calls(clock, mode, broken) >= 0.9 * usual
 
 
+@pytest.mark.long
 async def test_a_failing_keys_events_use_their_attempts_while_others_get_through(db, net):
     net.receiver.respond = lambda call: 503 if call.id.startswith("bad") else 200
     await db.webhooks.create("t", "g", URL, max_attempts=1)
@@ -88,6 +91,7 @@ async def test_a_failing_keys_events_use_their_attempts_while_others_get_through
     assert await letters(db) == {f"bad{n}": "HTTP 503" for n in range(5)}
 
 
+@pytest.mark.long
 async def test_the_probes_of_an_endpoint_that_is_down_are_fresh_events(clock):
     async with hooked(clock, partitions=1) as (_, db, net):
         net.receiver.respond = lambda _: 503
@@ -139,6 +143,7 @@ async def test_a_webhook_whose_calls_all_fail_is_a_problem_until_one_succeeds(db
     assert await problems(db) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(10, [173, *range(30)]))
 async def test_no_outage_behind_a_gateway_uses_an_attempt(clock, seed):
     rng = Random(seed)
@@ -166,6 +171,7 @@ async def test_a_retry_that_meets_the_start_of_an_outage_uses_no_attempt(db, net
     await net.receiver.until(1, within_s=60)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("status", "problem"), [(422, "webhook_failing"), (503, "webhook_down")])
 async def test_a_problem_ends_when_nothing_waits_and_returns_with_a_failure(
     db, net, status, problem

@@ -12,6 +12,8 @@ from tests.support.http_api import Api
 from tests.support.in_cluster import unstarted_cluster
 from tests.support.webhooks import ADDRESS, ALLOW, URL, after, hang, internet, letters, publish
 
+pytestmark = pytest.mark.long
+
 
 @asynccontextmanager
 async def hooked_cluster(_clock, seed=0, level=None):
@@ -115,7 +117,6 @@ async def test_webhooks_wait_for_the_upgrade(clock):
             await db.webhooks.create("t", "g", URL)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 async def test_an_ack_waits_for_a_broken_link(clock, seed):
     async with hooked_cluster(clock, seed) as (nodes, db, net):

@@ -27,6 +27,7 @@ async def call_of(db, net):
     return net.receiver.calls[-1]
 
 
+@pytest.mark.long
 async def test_headers_and_a_given_secret_outlast_rotations_updates_and_restarts(node, db, net):
     issued = await db.webhooks.create("t", "g", URL, headers=HEADERS, secret=SECRET)
     assert issued.secret == SECRET

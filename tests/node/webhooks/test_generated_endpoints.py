@@ -81,6 +81,7 @@ async def test_good_events_arrive_and_bad_ones_die(clock, monkeypatch, kind):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("gateway", ["403", "405", "drops", "answers"])
 async def test_a_lone_event_outlasts_thirty_timeouts_behind_a_gateway_for_post(db, net, gateway):
     async with trio.open_nursery() as nursery:

@@ -37,6 +37,7 @@ async def test_http_is_forwarded_and_the_name_is_left_to_the_proxy(clock):
         assert net.dialled == [PROXY_ADDRESS]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "error"), [("app.example", ""), ("proxy.example", "mismatch")])
 async def test_https_is_tunnelled_and_verified_against_the_endpoint(clock, tmp_path, name, error):
     pki = Pki(tmp_path, name)
@@ -106,6 +107,7 @@ def test_a_proxy_is_a_plain_http_origin(text):
     assert "private" not in str(refused.value)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("check", "dead"), [(500, 0), (405, 4)], ids=["proxy", "endpoint"])
 async def test_a_500_uses_an_attempt_only_if_it_is_the_endpoints(clock, check, dead):
     async with hooked(clock, **SETTINGS) as (_, db, net):

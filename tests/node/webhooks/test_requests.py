@@ -86,6 +86,7 @@ async def test_users_text_stays_inside_its_header(clock):
         assert all(value.isascii() and value.isprintable() for value in headers.values())
 
 
+@pytest.mark.long
 async def test_retries_keep_the_id_and_are_signed_anew(clock):
     async with hooked(clock, dedup_window_ms=1000) as (node, db, net):
         net.receiver.respond = lambda _: 500 if len(net.receiver.calls) == 1 else 200
@@ -102,6 +103,7 @@ async def test_retries_keep_the_id_and_are_signed_anew(clock):
         assert all(call.is_signed_with(issued.secret) for call in net.receiver.calls)
 
 
+@pytest.mark.long
 async def test_both_secrets_verify_during_a_rotation(clock):
     async def signers():
         await db.publish("t", b"{}")
@@ -131,6 +133,7 @@ async def test_the_number_of_overlapping_secrets_is_limited(db):
         await db.webhooks.rotate("t", "g")
 
 
+@pytest.mark.long
 async def test_connections_are_reused_and_closed_when_idle(db, net):
     net.receiver.respond = after(0.1)
     await publish(db, 40)
@@ -181,6 +184,7 @@ async def test_a_response_is_bounded_and_never_shown(clock, caplog, response, er
         assert "private" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "trusted", "error"),
     [
@@ -207,6 +211,7 @@ async def test_the_certificate_is_verified_against_the_name(clock, tmp_path, nam
         assert error or net.receiver.connections == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "error"),
     [

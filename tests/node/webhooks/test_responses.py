@@ -37,6 +37,7 @@ SURPLUS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("seed", soak_after(5, range(30)))
 async def test_no_event_is_acked_without_a_2xx_to_its_own_request(clock, seed):

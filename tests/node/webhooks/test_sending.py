@@ -54,6 +54,7 @@ async def test_retries_span_days_unless_the_topic_says_otherwise(db):
     assert one.backoff_max_ms == 1000
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "outage", ["refused", 503, soak("unresolved"), soak("hangs"), soak(429), soak(502)]
 )
@@ -87,6 +88,7 @@ async def test_a_ten_minute_outage_is_probed_and_makes_no_dead_letter(db, net, o
     assert (await db.webhooks.get("t", "g")).status.state == "active"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("status", "most"), [(429, 8), soak(503, 12)])
 async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status, most):
     """A 503 slows the webhook only if the next response fails too, so it overshoots further."""
@@ -180,6 +182,7 @@ async def test_an_event_that_hangs_its_receiver_ends_as_a_dead_letter(db, net):
     assert await letters(db) == {"bad0": "timeout"}
 
 
+@pytest.mark.long
 async def test_probes_get_past_events_that_always_fail(clock):
     async with hooked(clock, partitions=1) as (_, db, net):
         net.receiver.respond = lambda call: 502 if call.id.startswith("bad") else 200
@@ -189,6 +192,7 @@ async def test_probes_get_past_events_that_always_fail(clock):
         await net.receiver.until(1, within_s=110)
 
 
+@pytest.mark.long
 async def test_one_hung_endpoint_delays_no_other_group(db, net):
     hung = Receiver()
     hung.respond = hang
@@ -203,6 +207,7 @@ async def test_one_hung_endpoint_delays_no_other_group(db, net):
     assert max(c.at_ms - int(c.headers["chronos-schedule-ts"]) for c in net.receiver.calls) <= 2
 
 
+@pytest.mark.long
 async def test_a_slow_call_outlasts_its_lease(db, net):
     net.receiver.respond = after(50)
     await db.webhooks.create("t", "g", URL, timeout="1m")
@@ -232,6 +237,7 @@ async def test_a_fair_webhook_lets_keys_take_turns(clock):
         assert "b0" in net.receiver.accepted[:3]
 
 
+@pytest.mark.long
 async def test_the_rate_is_the_groups_and_can_be_changed(db, net):
     await publish(db, 60)
     await db.webhooks.create("t", "g", URL, rate=2)
@@ -241,6 +247,7 @@ async def test_the_rate_is_the_groups_and_can_be_changed(db, net):
     await net.receiver.until(60, within_s=2)
 
 
+@pytest.mark.long
 async def test_large_events_bound_the_calls_in_progress(clock, monkeypatch):
     monkeypatch.setattr(capacity, "_OWN_BYTES_MAX", 2_000_000)
     async with hooked(clock) as (_, db, net):
@@ -264,6 +271,7 @@ async def test_headers_count_towards_the_memory_of_calls(clock, monkeypatch):
         await net.receiver.until(6)
 
 
+@pytest.mark.long
 async def test_hung_endpoints_leave_memory_for_a_healthy_webhook(clock, monkeypatch):
     monkeypatch.setattr(capacity, "_TIGHT_BYTES", 3000)
     monkeypatch.setattr(capacity, "_BYTES_MAX", 12_000)

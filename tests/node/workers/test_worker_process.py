@@ -62,6 +62,7 @@ async def test_a_worker_that_never_served_is_not_restarted(
     assert worker.restarts == 0
 
 
+@pytest.mark.long
 async def test_an_exited_worker_restarts_at_the_same_address(
     scripted: Callable[..., Worker],
 ) -> None:
@@ -93,6 +94,7 @@ async def test_a_worker_is_restarted_once_its_heartbeats_stop(
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_a_failed_restart_is_retried(
     scripted: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

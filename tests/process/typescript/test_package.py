@@ -31,11 +31,13 @@ def test_the_package_has_the_projects_version_and_no_dependency():
     assert [name for name in MANIFEST if "dependencies" in name.lower()] == ["devDependencies"]
 
 
+@pytest.mark.long
 @needs_node
 def test_the_types_match_the_openapi_document():
     assert generate() == TYPES.read_bytes(), "the types are stale: run `make typescript-types`"
 
 
+@pytest.mark.long
 @needs_node
 async def test_the_packages_tests_pass_on_real_nodes(tmp_path):
     pki = Pki(tmp_path / "pki")

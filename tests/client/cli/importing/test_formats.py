@@ -103,6 +103,7 @@ def test_an_error_names_the_line_and_the_cause(data: bytes, message: str) -> Non
             read(data, step)
 
 
+@pytest.mark.long
 @settings(max_examples=50, derandomize=True, deadline=None)
 @given(st.lists(st.text('a\\"{}[],; \r\n\u2028é'), max_size=4), st.integers(1, 9))
 def test_payloads_survive_every_format_and_chunk_size(payloads: list[str], step: int) -> None:

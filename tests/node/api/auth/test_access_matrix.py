@@ -104,6 +104,7 @@ async def test_every_operation_has_a_row(autojump_clock):
     assert OPERATIONS.keys() - reached == CALLS.keys()
 
 
+@pytest.mark.long
 async def test_native_requests(node, admin):
     setup = await node.node.service.login(Credentials(ADMIN_TOKEN))
 
@@ -127,6 +128,7 @@ async def test_native_requests(node, admin):
     await check_matrix(admin, REQUESTS, is_allowed)
 
 
+@pytest.mark.long
 async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch):
     async with secured_cluster(autojump_clock) as (nodes, admin):
         leader = (await nodes.wait_for_leaders()).leaders[0]

@@ -49,6 +49,7 @@ async def test_retried_requests_take_effect_once(node):
         assert await call() == first
 
 
+@pytest.mark.long
 async def test_concurrent_grants_are_all_kept_across_a_failover(autojump_clock):
     grants = [f"read:{n}" for n in range(5)]
     async with secured_cluster(autojump_clock) as (nodes, admin):

@@ -86,6 +86,7 @@ async def test_the_publish_rate_is_shared_by_a_users_connections(node, admin):
     assert 4.5 <= trio.current_time() - started_s < 7
 
 
+@pytest.mark.long
 async def test_a_cluster_enables_authentication_node_by_node(nodes):
     await nodes.topic()
     async with nodes.library() as anyone:

@@ -29,6 +29,7 @@ async def replay(db):
         pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stream", [consume, replay])
 @pytest.mark.parametrize(
     ("start", "revoked"),
@@ -84,6 +85,7 @@ async def test_the_checks_of_large_transactions_are_not_cached(node, admin):
     assert session.policy._allowed == set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", [secured_broker, secured_cluster])
 async def test_the_schedules_of_a_revoked_user_are_paused(autojump_clock, start):
     async with start(autojump_clock) as (node, admin):
@@ -102,6 +104,7 @@ async def test_the_schedules_of_a_revoked_user_are_paused(autojump_clock, start)
         assert not (await admin.schedules.get("s")).paused
 
 
+@pytest.mark.long
 async def test_a_node_with_stale_metadata_does_not_expose_a_schedule(autojump_clock):
     async with secured_cluster(autojump_clock) as (nodes, admin):
         token = await token_of(admin, "u")

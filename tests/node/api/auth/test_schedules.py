@@ -12,6 +12,8 @@ from chronosdb.node.schedules.leadership import GRACE_S
 from tests.node.api.request_table import SPEC
 from tests.support.secured import ADMIN_TOKEN, secured_broker, secured_cluster, token_of
 
+pytestmark = pytest.mark.long
+
 OWN = replace(SPEC, topic="t")
 SECRET = replace(SPEC, topic="secret")
 CHANGES = {

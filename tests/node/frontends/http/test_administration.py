@@ -1,10 +1,12 @@
 """Topics, schedules and cluster status over HTTP."""
 
+import pytest
 import trio
 
 from tests.support.http_api import Api, cluster_api, everywhere, standalone_api
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_schedule_is_stored_paused_and_deleted(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -31,6 +33,7 @@ async def test_null_restores_the_default_of_a_topic_setting(autojump_clock):
         assert (await api.get("/topics"))["topics"][0]["settings"] == {"backoff_ms": 5}
 
 
+@pytest.mark.long
 async def test_the_status_names_replicas_and_problems(autojump_clock):
     async with cluster_api(autojump_clock) as (api, nodes):
         copies = (await api.get("/topics/t/partitions"))["partitions"][0]["copies"]

@@ -120,6 +120,7 @@ async def test_each_endpoint_needs_exactly_its_grants(autojump_clock, start):
         await check_matrix(admin, [(name, row[0]) for name, row in NEEDS.items()], is_allowed)
 
 
+@pytest.mark.long
 async def test_only_whoami_works_without_a_token(autojump_clock):
     async with secured_broker(autojump_clock) as (node, _):
         for name in NEEDS:

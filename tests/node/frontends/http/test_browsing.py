@@ -16,6 +16,7 @@ async def fail(api, reason_of):
             await api.post("/topics/t/groups/g/nack", 204, dead_letter=True, **nack)
 
 
+@pytest.mark.long
 @everywhere
 async def test_fired_events_are_listed_newest_first(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -30,6 +31,7 @@ async def test_fired_events_are_listed_newest_first(autojump_clock, start):
         await api.get("/topics/t/replay", 400, newest_first=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", [standalone_api, soak(cluster_api)])
 async def test_large_events_and_letters_are_listed_newest_first(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -53,6 +55,7 @@ async def test_pending_events_are_found_by_any_part_of_their_content(api):
     assert ids(await api.pages("/topics/t/events", contains="e49")) == ["e49"]
 
 
+@pytest.mark.long
 @everywhere
 async def test_letters_with_one_cause_are_counted_and_retried_together(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -86,6 +89,7 @@ async def test_a_schedule_names_the_event_of_its_last_run(api):
     assert (await api.post("/schedules/s/resume"))["last_ts"] is None
 
 
+@pytest.mark.long
 @everywhere
 async def test_each_node_reports_its_disk(autojump_clock, start):
     async with start(autojump_clock) as (api, _):

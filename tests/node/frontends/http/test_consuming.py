@@ -11,6 +11,7 @@ ANN = {"host": "ann", "pid": 1}
 BOB = {"host": "bob", "pid": 2}
 
 
+@pytest.mark.long
 @everywhere
 async def test_competing_workers_receive_each_event_once_and_on_time(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -32,6 +33,7 @@ async def test_competing_workers_receive_each_event_once_and_on_time(autojump_cl
         assert await lag(api) == 0
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_backlog_in_one_partition_starves_no_other(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -39,6 +41,7 @@ async def test_a_backlog_in_one_partition_starves_no_other(autojump_clock, start
         assert {(await pull(api))[0]["partition"] for _ in range(25)} == {0, 1, 2}
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_lease_lasts_until_its_extended_deadline(autojump_clock, start):
     async with start(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
@@ -58,6 +61,7 @@ async def outcome(api, message_id="e0"):
     return (await api.get("/topics/t/story", message_id=message_id))["groups"][0]
 
 
+@pytest.mark.long
 @everywhere
 @pytest.mark.parametrize(("started", "attempt"), [(False, 1), (True, 2)])
 async def test_a_released_event_returns_without_a_failure(autojump_clock, start, started, attempt):
@@ -90,6 +94,7 @@ async def test_a_worker_cannot_change_a_lease_that_another_now_has(api, verb, mo
     await settle(api, verb, first, worker=BOB, **more)
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_story_names_the_worker_of_each_attempt(autojump_clock, start):
     async with start(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
@@ -103,6 +108,7 @@ async def test_a_story_names_the_worker_of_each_attempt(autojump_clock, start):
         assert [one["worker"]["host"] for one in story["failures"]] == ["ann", "bob", ""]
 
 
+@pytest.mark.long
 async def test_a_running_event_keeps_its_worker_while_many_others_finish(api):
     await publish(api, 2001, key="k")
     await pull(api, worker=ANN)
@@ -135,6 +141,7 @@ async def test_a_receipt_is_void_in_another_group_and_after_a_reset(api):
     assert await lag(api) == 1
 
 
+@pytest.mark.long
 @everywhere
 async def test_an_abandoned_poll_leases_nothing_and_leaves_the_group(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -149,6 +156,7 @@ async def test_an_abandoned_poll_leases_nothing_and_leaves_the_group(autojump_cl
         await api.delete("/topics/t", 204)
 
 
+@pytest.mark.long
 async def test_acks_and_publishes_survive_a_failover(autojump_clock):
     async with cluster_api(autojump_clock) as (before, nodes):
         await publish(before, 12)
@@ -195,6 +203,7 @@ async def test_python_consumers_share_a_group_unless_it_is_ordered(api, db):
         assert "'ordered'" in (await api.post(G + "2/pull", 409))["detail"]
 
 
+@pytest.mark.long
 @everywhere
 async def test_dead_letters_are_listed_retried_and_purged(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -215,6 +224,7 @@ async def test_dead_letters_are_listed_retried_and_purged(autojump_clock, start)
         assert left["failure"]["message_id"] == events[8]["message_id"]
 
 
+@pytest.mark.long
 async def test_a_continued_retry_leaves_letters_that_failed_again(api, monkeypatch):
     async def fail_all():
         await settle(api, "nack", await pull(api, limit=1000), dead_letter=True)

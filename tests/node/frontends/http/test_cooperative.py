@@ -6,6 +6,8 @@ import trio
 from tests.node.frontends.http.support import LETTERS, G, lag, pull, settle
 from tests.support.http_api import everywhere, ids, publish
 
+pytestmark = pytest.mark.long
+
 ANN = {"host": "ann", "pid": 1, "member": "a", "cooperative": True}
 BOB = ANN | {"member": "b"}
 

@@ -22,6 +22,7 @@ EVENTS = "/topics/t/events"
 LATER = START_MS + 3_600_000
 
 
+@pytest.mark.long
 @everywhere
 async def test_an_event_is_published_moved_and_cancelled_without_its_key(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -42,6 +43,7 @@ async def test_an_event_is_published_moved_and_cancelled_without_its_key(autojum
         await api.delete(EVENTS + "/a2", 404)
 
 
+@pytest.mark.long
 async def test_a_new_topic_is_usable_through_every_node_at_once(autojump_clock):
     async with cluster_api(autojump_clock) as (api, _):
         for name in ("events", "count", "groups", "partitions", "replay", "dead-letters"):
@@ -95,6 +97,7 @@ async def test_a_failed_batch_names_the_stored_events(api):
     assert {f"e{n}" for n in stored} == set(ids(await api.pages(EVENTS)))
 
 
+@pytest.mark.long
 @everywhere
 async def test_pages_list_each_event_once_in_due_order(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -124,6 +127,7 @@ async def test_a_request_that_runs_out_of_time_can_be_continued(api, monkeypatch
         assert len(counts) > 1
 
 
+@pytest.mark.long
 @everywhere
 async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
@@ -143,6 +147,7 @@ async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, star
         assert await api.get("/topics/t/count") == {"count": 1}
 
 
+@pytest.mark.long
 @everywhere
 async def test_a_replay_matches_the_python_client(autojump_clock, start):
     async with start(autojump_clock) as (api, nodes), nodes.library() as db:
@@ -180,6 +185,7 @@ async def test_the_largest_events_pass_between_nodes(autojump_clock):
             assert event["payload_bytes"] == size
 
 
+@pytest.mark.long
 async def test_any_id_can_be_addressed_in_the_query(autojump_clock):
     names = ["gid://shop/Order/1", "gid:/shop/Order/1", "..", ".", "/", "a+b &c=%2F#?", "007"]
     async with standalone_api(autojump_clock) as (api, _):

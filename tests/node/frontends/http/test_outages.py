@@ -5,6 +5,8 @@ import trio
 
 from tests.support.http_api import Api
 
+pytestmark = pytest.mark.long
+
 PULL = "/topics/t/groups/g/pull"
 
 

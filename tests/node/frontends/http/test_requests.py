@@ -87,6 +87,7 @@ async def test_a_stalled_body_times_out_and_frees_its_memory(autojump_clock, mon
         await api.post(EVENTS, payload="")
 
 
+@pytest.mark.long
 async def test_a_cluster_without_a_quorum_asks_to_retry(autojump_clock):
     async with cluster_api(autojump_clock) as (_, nodes):
         await nodes["n2"].kill()
@@ -137,6 +138,7 @@ async def test_extreme_times_are_accepted_or_refused_without_a_failure(autojump_
                 assert response.status_code < 500, (path, fields, response.text)
 
 
+@pytest.mark.long
 async def test_a_node_of_the_previous_release_is_sent_no_new_request(autojump_clock, nursery):  # noqa: ARG001
     schedule_by(0)
     nodes = Cluster(nursery, ("n1", "n2"), 0, {})

@@ -140,6 +140,7 @@ async def test_a_protected_topic_is_deleted_only_after_the_setting_is_cleared(db
     assert (await delete()).error_code is ErrorCode.none
 
 
+@pytest.mark.long
 async def test_every_replica_reports_its_size(nodes):
     raw = await RawKafka.connect(nodes.any)
     await trio.sleep(1)
@@ -156,6 +157,7 @@ def test_any_group_id_has_a_name_of_its_own_that_leads_back_to_it():
     assert list(map(group_id_of, names)) == short + names[len(short) :]
 
 
+@pytest.mark.long
 async def test_any_node_creates_describes_and_deletes_a_topic(nodes):
     first, second, third = [await RawKafka.connect(node) for node in nodes.running]
     created = await create(first, num_partitions=2)
@@ -167,6 +169,7 @@ async def test_any_node_creates_describes_and_deletes_a_topic(nodes):
         assert deleted.responses[0].error_code is code
 
 
+@pytest.mark.long
 async def test_a_group_is_listed_once_and_can_be_deleted_when_empty(nodes):
     leader, follower = await stable_pair(await coordinator(nodes))
     await leader.commit(1)

@@ -89,6 +89,7 @@ def test_every_api_has_a_row():
     assert BEFORE_LOGIN | ANY_USER | ALWAYS_REFUSED | REQUESTS.keys() == APIS.keys()
 
 
+@pytest.mark.long
 async def test_a_request_before_the_login_closes_the_connection(clock):
     async with secured_broker(clock, kafka_listen=LISTEN) as (node, _):
         for name in sorted(APIS.keys() - BEFORE_LOGIN):
@@ -97,6 +98,7 @@ async def test_a_request_before_the_login_closes_the_connection(clock):
                 await raw.request(name, APIS[name].max_version)
 
 
+@pytest.mark.long
 async def test_every_api_with_every_set_of_grants(clock):
     async with active_group(clock) as (member, user):
         for number, grants in enumerate(GRANT_SETS):

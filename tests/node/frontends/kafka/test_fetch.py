@@ -1,5 +1,6 @@
 """Kafka clients read fired events by position."""
 
+import pytest
 import trio
 
 from chronosdb.client import Event
@@ -76,6 +77,7 @@ async def test_expired_events_leave_gaps(node, db, raw):
     assert records_in(gap) == []
 
 
+@pytest.mark.long
 async def test_every_version_fetches(raw):
     await raw.produce(record())
     [info] = (await raw.request("metadata", 12, topics=None)).topics
@@ -105,6 +107,7 @@ async def test_deleting_the_topic_ends_a_long_poll(autojump_clock):
             assert (await raw.fetch(wait_s=30)).error_code == ErrorCode.unknown_topic_or_partition
 
 
+@pytest.mark.long
 async def test_an_isolated_leader_does_not_reset_a_consumer(nodes):
     old = (await nodes.wait_for_leaders()).leaders[0]
     await trio.sleep(1)

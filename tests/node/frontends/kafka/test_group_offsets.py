@@ -32,6 +32,7 @@ async def test_commits_bypass_raft_and_repeated_ones_write_nothing(node, raw):
     assert node.disk.calls == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("steady")
 async def test_retention_waits_for_the_offset_and_keeps_it(clock):
     async with topic_broker(clock, topic=SHORT, kafka_listen=LISTEN, **NODE) as (node, client):
@@ -109,6 +110,7 @@ async def test_native_commands_show_reset_and_delete_a_kafka_group(clock):
         await check_native_commands(node, db)
 
 
+@pytest.mark.long
 async def test_native_commands_work_across_a_cluster(clock):
     async with kafka_cluster(clock) as nodes, nodes.library() as db:
         await check_native_commands(await coordinator(nodes), db)
@@ -123,6 +125,7 @@ async def leading_coordinator(nodes):
     return node
 
 
+@pytest.mark.long
 async def test_offsets_survive_the_loss_of_the_coordinator_and_a_leader(nodes):
     old = await leading_coordinator(nodes)
     member = await Member.connect(old)
@@ -139,6 +142,7 @@ async def test_offsets_survive_the_loss_of_the_coordinator_and_a_leader(nodes):
     assert await (await Member.connect(await coordinator(nodes))).commit(1) is ErrorCode.none
 
 
+@pytest.mark.long
 async def test_a_commit_is_not_confirmed_without_a_quorum(nodes):
     node = await leading_coordinator(nodes)
     member = await Member.connect(node)

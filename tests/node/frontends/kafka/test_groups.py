@@ -21,6 +21,7 @@ from tests.support.kafka_member import (
 )
 
 
+@pytest.mark.long
 async def test_every_version_joins_syncs_and_leaves(raw):
     for version in range(10):
         member = Member(raw)
@@ -155,6 +156,7 @@ async def test_a_refused_join_does_not_disturb_the_group(clock, monkeypatch):
             assert await leader.heartbeat() is ErrorCode.none
 
 
+@pytest.mark.long
 async def test_an_isolated_coordinator_stops_before_its_successor_starts(nodes):
     [old] = {await coordinator(nodes, node) for node in nodes.running}
     others = [node for node in nodes.running if node is not old]

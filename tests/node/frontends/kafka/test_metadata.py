@@ -2,6 +2,7 @@
 
 from dataclasses import asdict, replace
 
+import pytest
 import trio
 
 from chronosdb.node.api.kafka.routes import RouteFinder, node_number
@@ -40,6 +41,7 @@ async def test_a_topic_is_created_on_first_use_if_the_request_allows_it(autojump
         assert (await db.create_topic("new", 3)).settings == {"retention_ignores_offsets": 1}
 
 
+@pytest.mark.long
 async def test_a_dead_letter_topic_is_as_durable_as_its_source_on_first_use(nodes):
     raw = await RawKafka.connect(nodes.any)
     source = {"name": "s", "num_partitions": 1, "replication_factor": 2}
@@ -48,6 +50,7 @@ async def test_a_dead_letter_topic_is_as_durable_as_its_source_on_first_use(node
     assert len(letters.partitions[0].replica_nodes) == 2
 
 
+@pytest.mark.long
 async def test_nodes_agree_on_a_topic_that_they_create_at_once(nodes):
     raws = [await RawKafka.connect(node) for node in nodes.running]
     sent = [await raw.send("metadata", 10, topics=[{"name": "new"}]) for raw in raws]
@@ -100,6 +103,7 @@ async def test_a_topic_id_does_not_outlive_its_topic(db, raw):
     assert gone.error_code == ErrorCode.unknown_topic_id
 
 
+@pytest.mark.long
 async def test_leaders_epochs_and_addresses_follow_a_failover_and_a_restart(nodes):
     raw = await RawKafka.connect(nodes["n1"])
 

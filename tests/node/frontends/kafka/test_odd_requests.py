@@ -7,6 +7,7 @@ from types import NoneType
 from typing import get_args, get_origin
 from uuid import UUID
 
+import pytest
 from kio.index import load_request_schema
 
 from chronosdb.node.frontends.kafka.apis import declare_apis
@@ -40,6 +41,7 @@ def value_of(annotation, kind, random):
     }
 
 
+@pytest.mark.long
 async def test_every_version_responds(clock):
     random = Random(1)
     versions = [

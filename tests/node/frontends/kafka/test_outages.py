@@ -6,6 +6,7 @@ import trio
 from tests.support.kafka import RawKafka
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_controller", [True, False])
 async def test_a_node_that_is_cut_off_closes_its_connections(nodes, is_controller):
     controller = await nodes.raft_leader()

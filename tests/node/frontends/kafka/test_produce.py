@@ -72,6 +72,7 @@ async def test_a_malformed_time_rejects_the_batch(autojump_clock):
         assert await raw.values() == {}
 
 
+@pytest.mark.long
 async def test_bad_batches_get_their_own_errors(autojump_clock):
     good = record_batch(record())
     huge = [record(bytes(2**20))] * 17
@@ -142,6 +143,7 @@ async def test_sequence_numbers_survive_a_crash(node, raw):
     assert stale.error_code == ErrorCode.invalid_producer_epoch
 
 
+@pytest.mark.long
 async def test_a_retry_after_a_failover_is_stored_once(nodes):
     for attempt in range(2):
         leader = nodes[(await nodes.wait_for_leaders()).leaders[0]]

@@ -96,6 +96,7 @@ async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
         assert await first_offset(raw) == 12
 
 
+@pytest.mark.long
 async def test_the_first_offset_survives_a_failover(nodes):
     async def leader():
         node = nodes[(await nodes.wait_for_leaders()).leaders[0]]

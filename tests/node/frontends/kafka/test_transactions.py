@@ -301,6 +301,7 @@ async def trim(node, db):
     return partition_of(node, LOG).history().log.start_lsn
 
 
+@pytest.mark.long
 @HOW
 @pytest.mark.parametrize("committed", [False, True])
 async def test_an_unfinished_transaction_outlives_retention_and_a_restart(
@@ -355,6 +356,7 @@ async def test_erasure_removes_the_copies_of_finished_transactions(clock):
         assert await values(node) == [b"kept", b"open"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("committed", soak_after(1, [False, True]))
 async def test_a_transaction_survives_the_loss_of_its_coordinator(nodes, committed):
     old = await transaction_coordinator(nodes)
