@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.spec.model import Content, Model, Settings
 
-PAGE = Path(__file__).parents[2] / "docs/concepts.md"
+PAGE = Path(__file__).parents[2] / "docs/pending.md"
 _TABLE = re.compile(r"(?<=<!-- generated: states -->\n\n).*?(?=\n<!-- end: states -->)", re.DOTALL)
 _EVENT = Content("id", "key", 1, at=0.5, expires=9.5)
 _SUCCESSOR = Content("id", "key", 2, at=20.5, until="started")
