@@ -100,7 +100,7 @@ async def hold_async(folder):
 async def ignores_stops(folder):
     """Work on until the worker knows of a stop, without asking as a task would."""
     Path(folder, "runs").touch()  # noqa: ASYNC240
-    while not RUNNING.get()._delivery._is_stopping:  # noqa: ASYNC110
+    while not RUNNING.get().is_stopping:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     await asyncio.sleep(0.05)
 

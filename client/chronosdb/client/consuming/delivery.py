@@ -129,26 +129,29 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         Once this has been true, a handler that returns, or a `with` block that ends, counts as
         stopped, and does not ack the event.
         """
-        if not self._is_stopping:
+        if not self.is_stopping:
             return False
         self._chunk.aborted |= {self._index}
         return True
 
     @property
-    def _is_stopping(self) -> bool:
-        """Whether a stop was requested. Asking this does not count as the handler's learning it."""
+    def is_stopping(self) -> bool:
+        """As `stop_requested`, but reading it has no effect: a handler that returns still acks.
+
+        This is for the frameworks that run a handler.
+        """
         return self._index in self._chunk.stopping
 
     @property
-    def _has_stopped(self) -> bool:
-        """Whether the handler has learnt of a request to stop."""
-        return self._is_stopping and self._index in self._chunk.aborted
+    def has_seen_stop(self) -> bool:
+        """Whether the handler has learnt of a request to stop, and so will not ack by returning."""
+        return self.is_stopping and self._index in self._chunk.aborted
 
     async def wait_for_stop(self, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109
         """Wait until `stop_requested` is true, or for `timeout` seconds. Return its value."""
         wait_s = None if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
         with anyio.move_on_after(wait_s):
-            while not self._is_stopping:
+            while not self.is_stopping:
                 await self._settler.await_stops()
         return self.stop_requested
 

@@ -106,6 +106,16 @@ class SyncDelivery:
         """Whether this attempt was asked to stop; see `Delivery.stop_requested`."""
         return self._delivery.stop_requested
 
+    @property
+    def is_stopping(self) -> bool:
+        """As `stop_requested`, but reading it has no effect; see `Delivery.is_stopping`."""
+        return self._delivery.is_stopping
+
+    @property
+    def has_seen_stop(self) -> bool:
+        """Whether the handler has learnt of a request to stop; see `Delivery.has_seen_stop`."""
+        return self._delivery.has_seen_stop
+
     def wait_for_stop(self, timeout: Duration | None = None) -> bool:
         """Wait until `stop_requested` is true, or for `timeout` seconds. Return its value."""
         return self._bridge.call(partial(self._delivery.wait_for_stop, timeout))

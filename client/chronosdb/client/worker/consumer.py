@@ -312,7 +312,7 @@ def _is_interruption(error: BaseException, slot: Slot) -> bool:
 
 def _outcome(event: Delivery, error: BaseException | None) -> Outcome:
     """Classify the exception of a call, or its absence, for a `CallReport`."""
-    if event._has_stopped:  # noqa: SLF001 - not public
+    if event.has_seen_stop:
         return "stopped"
     match [] if error is None else list(leaf_exceptions(error)):
         case []:

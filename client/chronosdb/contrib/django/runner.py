@@ -137,7 +137,7 @@ class Runner:
             args, kwargs = framework.normalize_json([result.args, result.kwargs])
             value = _call(task, [*context, *args], kwargs)
             has_returned = True
-            if event._delivery._has_stopped:  # noqa: SLF001 - not public
+            if event.has_seen_stop:
                 raise TaskAbandoned("the task was stopped")  # noqa: TRY301 - it fails the result
             value = framework.normalize_json(value)
             records.update(
@@ -248,7 +248,7 @@ class Runner:
         If that fails, as it does after a reconnect, save the result alone. The next delivery then
         finds it and runs nothing.
         """
-        if event._delivery._is_stopping:  # noqa: SLF001 - a task that has not asked is still acked
+        if event.is_stopping:  # A task that has not asked is still acked.
             self._save_patiently(result_id, payload)
             return
         try:
