@@ -3,7 +3,7 @@
 Each turn delivers one of a key's due retries, or else its oldest fresh event. Events without a key
 share one turn. Unlike in a keyed group, several events of a key can be leased at once.
 
-Keys may have limits. A key at its limit is *held*: it leaves the turns until one of its leases ends
+Keys may have limits. A key at its limit is *limited*: it leaves the turns until one of its leases ends
 or its rate allows the next start, and costs nothing meanwhile. Events without a key have no limit.
 
 An event is *listed* while it is in its key's line (`key_lines.py`) or among its key's due retries.
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 #: No more keys are read while this many wait for their turn.
 KEYS_MAX: Final = 65_536
-#: No more keys are read while this many have waiting events, including those that are held.
+#: No more keys are read while this many have waiting events, including those that are limited.
 LINES_MAX: Final = 262_144
 #: The most owners that a queue without limits remembers. The retries of any further events share
 #: the turn of the events without a key.
@@ -96,7 +96,7 @@ class FairQueue(LookAheadQueue):
         # top.
         self._due: dict[bytes, list[int]] = {}
         # Invariant: a key with a listed event is in `_turns`, `_passed` or `_withheld_counts`, or is
-        # held. `_passed` has the keys that missed their turn because only retries were delivered.
+        # limited. `_passed` has the keys that missed their turn because only retries were delivered.
         self._turns: OrderedDict[bytes, None] = OrderedDict()
         self._passed: OrderedDict[bytes, None] = OrderedDict()
         # The keys of the unsettled events that were delivered. Events without a key have no entry.
@@ -212,7 +212,7 @@ class FairQueue(LookAheadQueue):
                     self.limiter.count(position, key)
 
     def _free(self, key: bytes) -> None:
-        """Give a turn to a key that was held."""
+        """Give a turn to a key that was limited."""
         self._turns[key] = None
         self.wake()
 
@@ -422,7 +422,7 @@ class FairQueue(LookAheadQueue):
         return super().expire(now, unit, is_lost)
 
     def next_event_ms(self, now: Instant) -> int | None:
-        """Return when a lease expires, a retry becomes due, or a held key's rate frees it."""
+        """Return when a lease expires, a retry becomes due, or a limited key's rate frees it."""
         own_ms = super().next_event_ms(now)
         wake_ms = None if self.limiter is None else self.limiter.pacer.next_wake_ms()
         if wake_ms is None:
@@ -459,14 +459,14 @@ class FairQueue(LookAheadQueue):
         return None
 
     def _next_of(self, key: bytes, monotonic_ms: int) -> Run | None:
-        """Return the events that a key may be sent now. Hold the key if its limits forbid that."""
+        """Return the events that a key may be sent now. If it is at a limit, mark it as limited."""
         if key in self._withheld_counts:
             return None
         run = self._first_retry(key) if key in self._due else None
         run = run or self._lines.first(key, self._ahead)
         if run is None or self.limiter is None or self.limiter.allows(key, monotonic_ms):
             return run
-        self.limiter.hold(key, monotonic_ms)
+        self.limiter.limit(key, monotonic_ms)
         return None
 
     def _first_retry(self, key: bytes) -> Run | None:
@@ -505,8 +505,8 @@ class FairQueue(LookAheadQueue):
             self._turns.move_to_end(key, last=False)
 
     def _offer(self, key: bytes) -> None:
-        """Give a turn to a key that has gained an event, unless it has one or is held."""
-        if self.limiter is None or key not in self.limiter.held:
+        """Give a turn to a key that has gained an event, unless it has one or is limited."""
+        if self.limiter is None or key not in self.limiter.limited:
             self._turns[key] = None
 
     def _relist(self, positions: Iterable[int]) -> None:

@@ -44,16 +44,16 @@ class KeyLimits(NamedTuple):
 
 
 class KeyLimiter:
-    """Counts each key's leases and starts, and remembers the keys that are *held* at a limit.
+    """Counts each key's leases and starts, and remembers the *limited* keys: those at a limit.
 
-    `on_free` is called with a held key when that may be below its limits again.
+    `on_free` is called with a limited key when that may be below its limits again.
     """
 
     def __init__(self, on_free: Callable[[bytes], None]) -> None:
         self.limits = KeyLimits()
         self.pacer = Pacer()
         #: The keys that were found to be at a limit, as an ordered set.
-        self.held: dict[bytes, None] = {}
+        self.limited: dict[bytes, None] = {}
         #: The leased events that have not started. The value is False if the event was waived.
         self.unstarted: dict[int, bool] = {}
         #: Set when the keys' rates have been logged for the next leader, which would not know of
@@ -76,10 +76,10 @@ class KeyLimiter:
         self._last_started: dict[bytes, int] = {}
 
     def set_limits(self, limits: KeyLimits) -> None:
-        """Change the limits, and free all held keys so that they are checked again."""
+        """Change the limits, and free all limited keys so that they are checked again."""
         self.limits = limits
         self.pacer.set_rate(limits.rate)
-        for key in list(self.held):
+        for key in list(self.limited):
             self._free(key)
 
     def allows(self, key: bytes, now_ms: int) -> bool:
@@ -88,9 +88,9 @@ class KeyLimiter:
             key, now_ms, self._reservations.get(key, 0)
         )
 
-    def hold(self, key: bytes, now_ms: int) -> None:
-        """Mark a key as held. If waiting is enough to satisfy its rate, set a timer to free it."""
-        self.held[key] = None
+    def limit(self, key: bytes, now_ms: int) -> None:
+        """Mark a key as limited. If waiting is enough for its rate, set a timer to free it."""
+        self.limited[key] = None
         self.pacer.sleep(key, now_ms, self._reservations.get(key, 0))
 
     def end_sleeps(self, now_ms: int) -> None:
@@ -218,8 +218,8 @@ class KeyLimiter:
         self._free(key)
 
     def _free(self, key: bytes) -> None:
-        if key in self.held:
-            del self.held[key]
+        if key in self.limited:
+            del self.limited[key]
             self._on_free(key)
 
 

@@ -11,7 +11,8 @@ The package uses these terms:
   acked, nacked or released. To *release* an event is to return it without counting a failure.
 - A *credit* lets a node send one event. A *lease* is the time that the consumer has to settle it.
 - A *reserved* event was prefetched by `poll(reserve=True)`, and has not started.
-- A *suspect* is an event that the client must *claim* from the node before it starts.
+- Some events need a *claim* from the node before they start: those of a limited key, and
+  *suspects*, which may have crashed a consumer.
 
 `Subscription` takes events from the `Inbox`. `Membership` keeps a `NodeSubscription` on each
 leader, which fills the inbox and has an `Attachment` for its current connection.

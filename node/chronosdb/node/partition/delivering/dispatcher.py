@@ -381,7 +381,7 @@ class Dispatcher:
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
-            limited_keys=0 if group.limiter is None else len(group.limiter.held),
+            limited_keys=0 if group.limiter is None else len(group.limiter.limited),
         )
 
     def queue(self, name: str) -> GroupQueue | None:
