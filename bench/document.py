@@ -40,13 +40,17 @@ def write_pages() -> None:
 def pages() -> dict[Path, str]:
     """Return the text that the records give each section's page and the pages that quote them."""
     records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
-    performance = replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records))
-    readme = replaced(README.read_text(), "figures", figures.table(records))
-    readme = replaced(readme, "mixed", libraries.mixed_table(records["peers"]))
-    texts = {
-        README: replaced(readme, "libraries", libraries.table(records["peers"])),
-        PERFORMANCE: replaced(performance, "costs", costs.table(records["bench"])),
-    }
+    performance = PERFORMANCE.read_text()
+    for marker, text in {
+        "costs": costs.table(records["bench"]),
+        "figures": figures.table(figures.PERFORMANCE_ROWS, records),
+        "libraries": libraries.table(records["peers"]),
+        "mixed": libraries.mixed_table(records["peers"]),
+        "ratios": ratios.tables(records["peers"]),
+    }.items():
+        performance = replaced(performance, marker, text)
+    readme = replaced(README.read_text(), "figures", figures.table(figures.README_ROWS, records))
+    texts = {README: readme, PERFORMANCE: performance}
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (
             f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"

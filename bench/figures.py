@@ -1,9 +1,9 @@
-"""The README's table of figures, filled in from the recorded results."""
+"""The tables of figures in the README and the performance page, filled in from the recorded results."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -25,28 +25,38 @@ class Row(NamedTuple):
     postgres: str | None = "PostgreSQL"
 
 
-ROWS: Final = (
-    *(
-        Row(
-            f"{case} for 12 s: publish p50; publish p99; lateness p99",
-            "bench",
-            "production",
-            "{publish p50 ms}; {publish p99 ms}; {late p99 ms} ms",
-            f"{case}, ChronosDB",
-            f"{case}, PostgreSQL",
-        )
-        for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
+def _day(work: str, case: str, figure: str) -> Row:
+    ours = f"{case}, ChronosDB"
+    postgres = f"{case}, PostgreSQL"
+    return Row(work, "bench", "production", f"{{{figure} ms}} ms", ours, postgres)
+
+
+def _stored(work: str, result: str) -> Row:
+    return Row(f"12.4 M pending: {work}", "bench", "pending", result, "12,400,000 stored", None)
+
+
+#: At most six, each of which can be read alone. Some must be unfavourable.
+README_ROWS: Final = (
+    _day(
+        "One node, 1,000 single events a second: median publish", "1 node, 1,000/s", "publish p50"
+    ),
+    _day(
+        "One node, 1,000 single events a second: p99 from due to received",
+        "1 node, 1,000/s",
+        "late p99",
+    ),
+    _day(
+        "Three nodes, overloaded by 1,000 single events a second: p99 of a publish",
+        "3 nodes, 1,000/s",
+        "publish p99",
+    ),
+    Row(
+        "Events published to one partition in batches of 1,000",
+        "peers",
+        "sustained",
+        "{events/s}/s",
     ),
     Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
-    Row("Publish batches of 1,000", "peers", "sustained", "{events/s}/s"),
-    Row(
-        "At least 10 M pending: restart after `kill -9`; peak own memory and mapped files while loading",
-        "bench",
-        "pending",
-        "{restart s} s; {fill own MB} and {fill mapped MB} MB",
-        "12,400,000 stored",
-        None,
-    ),
     Row(
         "Failover: from `kill -9` of the leader to the next acked publish",
         "bench",
@@ -56,14 +66,24 @@ ROWS: Final = (
         None,
     ),
 )
+PERFORMANCE_ROWS: Final = (
+    *(
+        _day(f"{case}: {figure.replace('late', 'lateness')}", case, figure)
+        for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
+        for figure in ("publish p50", "publish p99", "late p99")
+    ),
+    _stored("restart after `kill -9`", "{restart s} s"),
+    _stored("peak own memory while loading", "{fill own MB} MB"),
+    _stored("peak mapped files while loading", "{fill mapped MB} MB"),
+)
 #: Stands for a figure that the record lacks.
 UNMEASURED: Final = "(not measured)"
 
 
-def table(records: Mapping[str, Record]) -> str:
+def table(rows: Sequence[Row], records: Mapping[str, Record]) -> str:
     """Render the rows as Markdown, from the record of each section. Omit unrecorded pieces."""
-    lines = ["| Work | ChronosDB | PostgreSQL |", "|---|---|---|"]
-    for row in ROWS:
+    lines = ["| Work | ChronosDB | PostgreSQL |", "|---|---:|---:|"]
+    for row in rows:
         if (measured := records[row.section].table(row.piece)) is None:
             continue
         ours, postgres = (

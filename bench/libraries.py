@@ -1,4 +1,4 @@
-"""The README's comparison with job libraries, filled in from the recorded pieces `jobs` and `mixed`."""
+"""The performance page's comparison with job libraries, from the recorded pieces `jobs` and `mixed`."""
 
 from __future__ import annotations
 

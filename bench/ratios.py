@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from bench import cells
@@ -17,9 +16,6 @@ class Row(NamedTuple):
     work: str
     piece: str
     figure: str
-    section: str = "peers"
-    #: The name of each system's case, with `{}` for the system.
-    case: str = "{}"
 
 
 #: By the heading of their table.
@@ -33,11 +29,6 @@ ROWS: Final = {
         Row("Celery's worker, from a backlog", "celery", "tasks/s"),
     ),
     "Time (below 1, ChronosDB is faster)": (
-        *(
-            Row(f"A production day, {case}: {name}", "production", figure, "bench", f"{case}, {{}}")
-            for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
-            for name, figure in (("publish p99", "publish p99 ms"), ("lateness p99", "late p99 ms"))
-        ),
         Row("Lateness p99 at 20,000/s", "lateness 20000", "p99 ms"),
         Row("Single publishes on 64 connections at 5,000/s: p50", "latency", "p50 ms"),
         Row("Single publishes on 64 connections at 5,000/s: p99", "latency", "p99 ms"),
@@ -46,13 +37,13 @@ ROWS: Final = {
 }
 
 
-def tables(records: Mapping[str, Record]) -> str:
+def tables(record: Record) -> str:
     """Render the rows as Markdown. A cell is empty if either system's figure is not recorded."""
     lines = []
     for heading, rows in ROWS.items():
         lines += ["", f"| {heading} | {' | '.join(SYSTEMS)} |", "|---|" + "---:|" * len(SYSTEMS)]
         for row in rows:
-            ratios = (_ratio(records[row.section], row, system) for system in SYSTEMS)
+            ratios = (_ratio(record, row, system) for system in SYSTEMS)
             lines.append(f"| {row.work} | {' | '.join(ratios)} |")
     return "\n".join([*lines[1:], ""])
 
@@ -60,7 +51,5 @@ def tables(records: Mapping[str, Record]) -> str:
 def _ratio(record: Record, row: Row, system: str) -> str:
     if (table := record.table(row.piece)) is None:
         return ""
-    ours, theirs = (
-        cells.median(table, row.case.format(name), row.figure) for name in ("ChronosDB", system)
-    )
+    ours, theirs = (cells.median(table, name, row.figure) for name in ("ChronosDB", system))
     return cells.shown(float(f"{ours / theirs:.2g}")) if ours and theirs else ""

@@ -173,11 +173,12 @@ def test_the_generated_pages_match_the_records() -> None:
 
 def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
     rates = {"ChronosDB": [1000, 17_572, 90_000], "Redis": [5]}
-    text = figures.table({"bench": Record(), "peers": Record([table("sustained", None, **rates)])})
+    records = {"bench": Record(), "peers": Record([table("sustained", None, **rates)])}
+    text = figures.table(figures.README_ROWS, records)
     assert "| 17,600/s | (not measured)/s |" in text
 
 
-def test_the_readme_shows_the_better_of_a_librarys_two_results_for_each_figure() -> None:
+def test_the_comparison_shows_the_better_of_a_librarys_two_results_for_each_figure() -> None:
     def result(case, rate, time_ms):
         found = {row.figure: time_ms for row in libraries.ROWS} | {"jobs/s": rate}
         return Result(case, [Run(found, 0.1, 0.2, 1.5)])
@@ -194,9 +195,7 @@ def test_the_readme_shows_the_better_of_a_librarys_two_results_for_each_figure()
 
 def test_a_ratio_divides_our_median_by_theirs_and_is_empty_without_both() -> None:
     rates = {"ChronosDB": [1000, 3000, 90_000], "Redis": [2000], "NATS": [9000]}
-    text = ratios.tables(
-        {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
-    )
+    text = ratios.tables(Record([table("connections", None, **rates)]))
     assert "| Single publishes on 64 connections | 1.5 |  | 0.33 |" in text
     assert "| Scattered drain |  |  |  |" in text
 
