@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -23,27 +23,49 @@ KINDS = [
     for kind in vars(e).values()
     if isinstance(kind, type) and e.ChronosError in kind.__mro__[1:]
 ]
+#: The page states these fields' types once.
+_USUAL = {
+    "request": "u32",
+    "subscription": "u32",
+    "topic": "name",
+    "group": "name",
+    "partition": "0…1023",
+}
 
 
 def row_of(kind: type[msgspec.Struct]) -> str:
     """Render a message's tag, name and typed fields."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
-    return f"| {info.tag} | `{kind.__name__}` | {_fields(info)} |"
+    base = kind.__base__
+    inherited = base.__struct_fields__ if isinstance(base.__struct_config__.tag, int) else ()
+    first = [f"Those of `{base.__name__}`"] if inherited else []
+    if inherited:
+        assert info.fields[: len(inherited)] == msgspec.inspect.type_info(base).fields
+    fields = _fields(info.fields[len(inherited) :], _USUAL, first)
+    return f"| {info.tag} | `{kind.__name__}` | {fields} |"
 
 
 def struct_of(kind: type[msgspec.Struct]) -> str:
     """Render the name and typed fields of an untagged, nested struct."""
     info = msgspec.inspect.type_info(kind)
     assert isinstance(info, i.StructType)
-    return f"| `{kind.__name__}` | {_fields(info)} |"
+    return f"| `{kind.__name__}` | {_fields(info.fields, {}, [])} |"
 
 
-def _fields(info: i.StructType) -> str:
-    return ", ".join(
-        f"`{field.name}` {_type(field.type)}{'' if field.required else ' (optional)'}"
-        for field in info.fields
+def _fields(fields: Sequence[i.Field], usual: dict[str, str], first: list[str]) -> str:
+    required = [*first, *(_field(one, usual) for one in fields if one.required)]
+    optional = [_field(one, usual) for one in fields if not one.required]
+    assert [one.required for one in fields] == sorted(
+        (one.required for one in fields), reverse=True
     )
+    parts = [", ".join(required), f"optional: {', '.join(optional)}" if optional else ""]
+    return "; ".join(filter(None, parts))
+
+
+def _field(field: i.Field, usual: dict[str, str]) -> str:
+    words = _type(field.type)
+    return f"`{field.name}`" if usual.get(field.name) == words else f"`{field.name}` {words}"
 
 
 def _type(kind: i.Type) -> str:
