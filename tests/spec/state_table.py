@@ -84,7 +84,11 @@ def _cell(state, operation):
 
 def _table(operations):
     rows = [["State", *operations], ["---"] * (1 + len(operations))]
-    rows += [[state, *(_cell(state, one) for one in operations.values())] for state in _PATHS]
+    alike = {}
+    for state in _PATHS:
+        cells = tuple(_cell(state, one) for one in operations.values())
+        alike.setdefault(cells, []).append(state)
+    rows += [[", ".join(states), *cells] for cells, states in alike.items()]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
