@@ -159,7 +159,7 @@ async def test_a_commit_that_hangs_is_reported_when_it_ends():
 
 @pytest.mark.parametrize("block", [False, True])
 async def test_a_commit_reports_its_error(monkeypatch, block):
-    monkeypatch.setattr("chronosdb.node.runtime.threads._COMMIT_MS", 1000 * WAIT_S)
+    monkeypatch.setattr("chronosdb.node.runtime.threads.COMMIT_BLOCK_MS", 1000 * WAIT_S)
     errors = []
     ended = trio.Event()
     WorkerThreads().start_commit(
