@@ -15,6 +15,7 @@ from tests.fuzz.targets import TARGETS
 from tests.fuzz.targets.metadata import COMMANDS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", TARGETS)
 def test_every_corpus_input_passes(name: str) -> None:
     """Only documented errors occur, time and memory are bounded, and values round-trip."""

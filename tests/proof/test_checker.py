@@ -43,6 +43,7 @@ def test_every_invariant_has_a_good_and_a_bad_history() -> None:
         )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "path", [p for p in GOLDEN if p.stem.endswith("-bad")], ids=lambda p: p.stem
 )

@@ -60,6 +60,7 @@ def test_new_topics_are_even_in_themselves_and_together(seed):
     assert wanted == created(dict(reversed(racks.items())), topics)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(58, 116))
 def test_a_rebalance_evens_out_hashed_placements_once(seed):
     racks, topics = cluster(seed)
@@ -74,6 +75,7 @@ def test_a_rebalance_evens_out_hashed_placements_once(seed):
     assert moved(even, racks) == even
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(116, 174))
 def test_a_new_node_costs_at_most_twice_the_copies_that_it_needs(seed):
     racks, topics = cluster(seed)

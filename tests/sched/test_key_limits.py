@@ -108,6 +108,7 @@ class Walk:
         self.queue.set_limits(KeyLimits(concurrency=self.limit))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", soak_after(20, range(100)))
 def test_exactly_the_keys_below_their_limit_are_served_each_in_order(monkeypatch, seed):
     rng = Random(seed)

@@ -88,6 +88,7 @@ def imports() -> dict[str, set[str]]:
     return {path: imported(path) for path in SOURCES}
 
 
+@pytest.mark.long
 def test_the_document_lists_exactly_the_declared_dependencies() -> None:
     assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *NEIGHBOURS, *MEASURING})
 
@@ -109,6 +110,7 @@ def test_a_benchmark_library_is_imported_where_the_document_allows(library: str)
     assert users == allowed
 
 
+@pytest.mark.long
 def test_nothing_undeclared_is_imported() -> None:
     known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING, *OPTIONAL]} | set(
         sys.stdlib_module_names

@@ -59,6 +59,7 @@ def test_each_source_folder_has_a_readme(folder: str) -> None:
     assert (ROOT / folder / "README.md").read_text().startswith("# ")
 
 
+@pytest.mark.long
 def test_nothing_imports_from_a_test_file() -> None:
     """What tests share belongs in tests/support, or in a plain module beside them."""
     found = [

@@ -132,5 +132,5 @@ class LogMachine(RuleBasedStateMachine):
             self.log.at_offset(self.log.next_offset)
 
 
-TestLogMachine = LogMachine.TestCase
+TestLogMachine = pytest.mark.long(LogMachine.TestCase)
 TestLogMachine.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

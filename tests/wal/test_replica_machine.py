@@ -8,6 +8,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -196,5 +197,5 @@ class ReplicaMachine(RuleBasedStateMachine):
         assert self.log.synced_lsn <= self.log.end_lsn
 
 
-TestReplicaMachine = ReplicaMachine.TestCase
+TestReplicaMachine = pytest.mark.long(ReplicaMachine.TestCase)
 TestReplicaMachine.settings = settings(max_examples=60, stateful_step_count=25, deadline=None)

@@ -95,6 +95,7 @@ def test_old_records_are_out_of_range(disk):
             read()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", STARTS)
 @pytest.mark.parametrize("fault", ["dies", "power", "torn"])
 def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):

@@ -224,6 +224,7 @@ def unsynced_log(disk: MemoryDisk, lsn: int) -> tuple[Log, list[Record]]:
     return log, written
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lsn", [0, 84 * 30, 84 * 63, 84 * 85, 84 * 92])
 @pytest.mark.parametrize("fault", ["dies", "power", "torn"])
 def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):

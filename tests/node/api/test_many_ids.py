@@ -44,6 +44,7 @@ async def test_get_many_answers_as_get_does(db):
     assert await db.get_many("wide", NAMES) == [await db.get("wide", n, key=k) for n, k in NAMES]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("requests")
 @pytest.mark.parametrize("queued", [False, True])
 @pytest.mark.parametrize("partitions", [1, 4])

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from itertools import count
 
 import numpy as np
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -306,5 +307,5 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         assert rows == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
 
 
-TestPartitionState = PartitionStateAgainstDictionaries.TestCase
+TestPartitionState = pytest.mark.long(PartitionStateAgainstDictionaries.TestCase)
 TestPartitionState.settings = settings(max_examples=40, stateful_step_count=40, deadline=None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -240,5 +241,5 @@ def apply(timers: Timers, kind: str, due: Due) -> None:
         timers.fire(due)
 
 
-TestTimers = TimersAgainstADictionary.TestCase
+TestTimers = pytest.mark.long(TimersAgainstADictionary.TestCase)
 TestTimers.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)

@@ -152,6 +152,7 @@ async def test_effects_on_a_deleted_topic_become_dead_letters(autojump_clock):
         assert await stored(db) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nth", range(2, 9))
 @pytest.mark.parametrize("target", ["out", "z"], ids=["target first", "source first"])
 async def test_a_restore_has_each_effect_once(autojump_clock, target, nth):
