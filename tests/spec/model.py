@@ -335,7 +335,10 @@ class Model:
         if last not in self.unfinished_of(home, content.id) or last.key != content.key:
             return False
         waits = all(group.outcomes[last].state == "waiting" for group in self.groups.values())
-        return waits and bool(content.until or _was_pending(last, content, called))
+        # Without a group, a reader such as a replay may already have seen the event.
+        return waits and bool(
+            content.until or (self.groups and _was_pending(last, content, called))
+        )
 
     def commit_late(self, effects, called):
         """Apply a burst of one id and key, whose calls were made before any of its due times."""
