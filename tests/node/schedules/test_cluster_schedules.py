@@ -297,3 +297,13 @@ async def test_a_new_scheduler_finishes_an_interrupted_replacement(
     got = await member.drain(20_000)
     assert_all_once([*{(d.partition, d.offset): d for d in got}.values()])
     assert {d.payload for d in got} == {b"old", b"new"}
+
+
+async def test_a_schedule_can_be_stored_with_the_shortest_lease(clock: MockClock) -> None:
+    async with (
+        cluster(clock, lease_ms=500, heartbeat_interval_ms=250) as nodes,
+        nodes.library(timeout_s=20) as db,
+    ):
+        await db.create_topic("t")
+        await trio.sleep(2)
+        assert (await db.schedules.put("s", "t", b"", every=60)).name == "s"

@@ -571,7 +571,7 @@ class Config:
     heartbeat_interval_ms: int = setting(
         "250ms",
         DURATION,
-        "Time between a node's heartbeats to the cluster controller.",
+        "Time between a node's heartbeats to the cluster controller, up to a third of lease.",
         low="20ms",
         high="10s",
     )

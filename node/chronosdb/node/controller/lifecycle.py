@@ -173,7 +173,9 @@ class HeartbeatSender:
                     self._requested_s[node] += stalled_s
 
     def _pace_s(self) -> float:
-        interval_s = self._options.heartbeat_interval_ms / 1000
+        # A grant is shorter than the lease by the age of the majority's last heartbeats, which is up
+        # to one interval. With only two intervals per lease, it would end just before its renewal.
+        interval_s = min(self._options.heartbeat_interval_ms / 1000, self._options.lease_s / 3)
         return interval_s if self.held else min(interval_s, _EAGER_S)
 
     def _listeners(self) -> list[str]:
