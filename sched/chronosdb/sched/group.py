@@ -564,9 +564,12 @@ class GroupQueue:
         wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
-    def allow_renewals(self, monotonic_ms: int) -> None:
-        """Give every lease at least half an ack timeout more, after renewals were impossible."""
-        deadline_ms = monotonic_ms + self.policy.ack_timeout_ms // 2
+    def allow_renewals(self, monotonic_ms: int, grace_ms: int) -> None:
+        """Give every lease at least half an ack timeout more, after renewals were impossible.
+
+        Give it `grace_ms` if that is longer, because a client backs off between its attempts.
+        """
+        deadline_ms = monotonic_ms + max(self.policy.ack_timeout_ms // 2, grace_ms)
         self._leases.postpone(deadline_ms)
         if self.borrowed is not None:
             self.borrowed.postpone(deadline_ms)

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError, LeaseLost, Overloaded, connect
+from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.network import AnyioStream
 from tests.support.http_api import Api, ids
@@ -545,3 +546,22 @@ async def test_the_later_attempt_wins(clock, order):
             await api.send("POST", f"{GROUP}/extend", json=body)
         await api.post(f"{GROUP}/nack", 409, receipts=receipts[:1])
         await api.post(f"{GROUP}/nack", 204, receipts=receipts[1:])
+
+
+@pytest.mark.long
+async def test_an_ack_that_is_retried_while_the_leader_lacks_its_lease_is_in_time(
+    nodes, monkeypatch
+):
+    await nodes.topic(partitions=1, ack_timeout_ms=300)
+    async with nodes.library(timeout_s=30) as db, join(db) as events:
+        await publish(db, "a")
+        job = await start(events)
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as patch:
+                patch.setattr(HeartbeatSender, "held", False)
+                nursery.start_soon(job.ack)
+                await trio.sleep(4)
+            for node in nodes.running:
+                node.mode.replica_manager._lease_changed(True)
+            async with nodes.library() as other, join(other) as later:
+                assert await received(later, 10) == []

@@ -540,7 +540,7 @@ class Dispatcher:
         if self._was_suspended:
             self._was_suspended = False
             for resumed in self._active.values():
-                resumed.queue.allow_renewals(now.monotonic_ms)
+                resumed.queue.allow_renewals(now.monotonic_ms, self.grace_rules.grace_ms)
         try:
             for _ in range(min(len(self._woken), _GROUPS_PER_CALL)):
                 group = self._active.get(self._woken.popitem(last=False)[0])
