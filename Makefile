@@ -54,10 +54,10 @@ test: $(READY) ## run all tests except the long ones and the soak tests (under 5
 test-fast: $(READY) ## run those of them that are outside the folders of real processes
 	$(PYTEST) -m "not long and not soak" $(addprefix --ignore=tests/,conformance contrib process)
 
-test-long: $(READY) ## run the tests that take over a quarter of a second (17 minutes), or a SHARE as for soak
+test-long: $(READY) ## run the tests that take over a quarter of a second (20 minutes), or a SHARE as for soak
 	$(PYTEST) -m "long and not soak" $(OF_SHARE)
 
-soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (90 minutes), or share K of N: make soak SHARE="0 6"
+soak: $(NEIGHBOURS)/.ready ## run the longest tests and extra seeds (about an hour), or share K of N: make soak SHARE="0 6"
 	$(PYTEST) -m soak $(OF_SHARE)
 
 check: $(READY) ## check formatting, lint, types and import layers
