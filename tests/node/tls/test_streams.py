@@ -104,7 +104,7 @@ async def test_data_that_send_now_could_not_finish_is_sent_once(pki) -> None:
 async def test_a_corrupt_record_breaks_the_stream(pki) -> None:
     async with connected(pki, client_context(pki.ca)) as (client, server):
         await client.transport_stream.send_all(b"\x17\x03\x03\x00\x20" + bytes(32))
-        with pytest.raises(trio.BrokenResourceError, match="bad record mac"):
+        with pytest.raises(trio.BrokenResourceError, match=r"bad record mac|record layer failure"):
             await server.receive_some()
 
 
