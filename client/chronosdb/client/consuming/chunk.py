@@ -6,7 +6,9 @@ import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.read_batch import ReadBatch
@@ -242,12 +244,20 @@ class Chunk:
                 self.attachment.release(self.source, runs, attempt, cause)
 
 
-class Slice(NamedTuple):
-    """Consecutive events of one received batch: those at indices [start, stop)."""
+class Slice(msgspec.Struct, frozen=True):
+    """Consecutive events of one received batch: those at indices [start, stop).
+
+    Each job makes two of these, and a named tuple would take several times as long to make.
+    """
 
     chunk: Chunk
     start: int
     stop: int
+
+    @property
+    def indices(self) -> range:
+        """The events' indices in the chunk."""
+        return range(self.start, self.stop)
 
     def settle(self) -> int:
         """Mark this slice's events as settled, which means acked or nacked.
@@ -261,7 +271,7 @@ class Slice(NamedTuple):
 
     def events(self) -> list[Slice]:
         """Return a slice for each event."""
-        return [Slice(self.chunk, index, index + 1) for index in range(self.start, self.stop)]
+        return [Slice(self.chunk, index, index + 1) for index in self.indices]
 
     def was_left_behind(self, holder: Attachment | None) -> bool:
         """Tell whether any of these events lost its lease in a change of leader or connection.
@@ -269,8 +279,6 @@ class Slice(NamedTuple):
         `holder` is the subscription that serves the partition now. It may have a lease on such an
         event, even with the same attempt number. But that lease belongs to another delivery, so a
         request about this one must not use it.
-
-        A lease that `holder` has on such an event, even with the same attempt, is another delivery.
         """
         is_elsewhere = self.chunk.has_moved or self.chunk.attachment is not holder
         return is_elsewhere and EXPIRED in self.chunk.marks[self.start : self.stop]

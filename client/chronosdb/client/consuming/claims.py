@@ -25,10 +25,10 @@ def start_unclaimed(slices: Sequence[Slice], now_s: float) -> bool:
     if len(slices) == 1 and not slices[0].chunk.needs:  # The usual case.
         return True
     marked = [part for part in slices if part.chunk.needs]
-    if not all(chunk.may_start(start, stop, now_s) for chunk, start, stop in marked):
+    if not all(part.chunk.may_start(part.start, part.stop, now_s) for part in marked):
         return False
-    for chunk, start, stop in marked:
-        chunk.use_permits(start, stop)
+    for part in marked:
+        part.chunk.use_permits(part.start, part.stop)
     return True
 
 
@@ -40,29 +40,29 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     """
     asked_s = anyio.current_time()
     uncounted_s = inbox.uncounted_s()
-    for chunk, start, stop in slices:
-        chunk.claiming.update(range(start, stop))
+    for part in slices:
+        part.chunk.claiming.update(part.indices)
     try:
         requests = [(part, _ask(part)) for part in slices]
         refused = [await _refused(part, replies, asked_s) for part, replies in requests]
     except BaseException:
-        for chunk, start, stop in slices:
-            inbox.release(chunk, range(start, stop), "unstarted")
+        for part in slices:
+            inbox.release(part.chunk, part.indices, "unstarted")
         raise
     finally:
-        for chunk, start, stop in slices:
-            chunk.claiming.difference_update(range(start, stop))
+        for part in slices:
+            part.chunk.claiming.difference_update(part.indices)
     granted: list[Slice] = []
     now_s = anyio.current_time()
-    for (chunk, start, stop), lost in zip(slices, refused, strict=True):
+    for part, lost in zip(slices, refused, strict=True):
+        chunk = part.chunk
         inbox.settle([Slice(chunk, *run) for run in runs_of(lost)])
-        indices = range(start, stop)
         # A response that is read this late, as after a freeze, no longer proves a lease.
         is_void = inbox.closed or now_s - asked_s >= chunk.lease_s
         is_void |= chunk.attachment.suspends.has_occurred_since(uncounted_s)
-        unwanted = [i for i in indices if is_void or chunk.has_expired(i, now_s)]
+        unwanted = [i for i in part.indices if is_void or chunk.has_expired(i, now_s)]
         inbox.release(chunk, unwanted, "unstarted")
-        kept = [i for i in indices if chunk.marks[i] == OPEN]
+        kept = [i for i in part.indices if chunk.marks[i] == OPEN]
         granted += [Slice(chunk, *run) for run in runs_of(kept)]
     inbox.note_claimed(granted, now_s)
     return granted
@@ -70,8 +70,8 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
 
 def _ask(part: Slice) -> dict[ResponseFuture, list[int]]:
     """Send the claims that a slice needs. Return the future response to each, with its indices."""
-    chunk, start, stop = part
-    claimed = [i for i, level in enumerate(chunk.needs[start:stop], start) if level]
+    chunk = part.chunk
+    claimed = [i for i in part.indices if chunk.needs and chunk.needs[i]]
     return {
         chunk.attachment.claim(chunk.source, runs, attempt): [
             i for i in claimed if chunk.attempts[i] == attempt

@@ -204,13 +204,13 @@ def _leases(slices: Sequence[Slice]) -> memoryview:
     Raise LeaseLost if the consumer cannot hold them all: an event is settled, an event occurs
     twice, or the events came from different connections or generations.
     """
-    if any(SETTLED in chunk.marks[start:stop] for chunk, start, stop in slices):
+    if any(SETTLED in part.chunk.marks[part.start : part.stop] for part in slices):
         raise LeaseLost(
             "the transaction was not committed, because its event had already been acked, nacked or"
             " released; a transaction acks by itself"
         )
     held = sorted(
-        (c.positions[i], c.attempts[i]) for c, start, stop in slices for i in range(start, stop)
+        (part.chunk.positions[i], part.chunk.attempts[i]) for part in slices for i in part.indices
     )
     origins = {(part.chunk.attachment, part.chunk.since_ms) for part in slices}
     if len(origins) > 1 or len(dict(held)) < len(held):

@@ -347,7 +347,7 @@ class DeliveryBatch(Sequence[Delivery]):
         self._settler = settler
         self._slices = slices
         #: Cumulative delivery counts, one per slice.
-        self._ends = list(accumulate(stop - start for _, start, stop in slices))
+        self._ends = list(accumulate(len(part.indices) for part in slices))
 
     async def ack(self) -> None:
         """Acknowledge the whole batch, with one request per partition; see `Delivery.ack`."""
@@ -395,13 +395,13 @@ class DeliveryBatch(Sequence[Delivery]):
     def _place(self, number: int) -> tuple[Chunk, int]:
         """Return the chunk of the batch's event number `number`, and the event's index there."""
         which = bisect_right(self._ends, number)
-        chunk, _, stop = self._slices[which]
-        return chunk, stop - (self._ends[which] - number)
+        part = self._slices[which]
+        return part.chunk, part.stop - (self._ends[which] - number)
 
     def __iter__(self) -> Iterator[Delivery]:
-        for chunk, start, stop in self._slices:
-            for index in range(start, stop):
-                yield Delivery(chunk, index, self._settler)
+        for part in self._slices:
+            for index in part.indices:
+                yield Delivery(part.chunk, index, self._settler)
 
     def __repr__(self) -> str:
         return f"<DeliveryBatch of {len(self)}>"

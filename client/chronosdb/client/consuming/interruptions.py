@@ -86,10 +86,9 @@ class Interruptions:
 
     def _settle(self, slices: Sequence[Slice], *, failed: bool) -> None:
         """Nack the events if they `failed` and the subscription is open, or else release them."""
-        for chunk, start, stop in slices:
-            for index in range(start, stop):
-                event = Slice(chunk, index, index + 1)
-                if failed and chunk.marks[index] == OPEN and not self._inbox.closed:
+        for part in slices:
+            for event in part.events():
+                if failed and event.chunk.marks[event.start] == OPEN and not self._inbox.closed:
                     self._settler.nack_soon((event,), _REASON)
                 else:
                     self._settler.release(event, _REASON)

@@ -63,8 +63,9 @@ class Resumer:
         source = Source(request.partition, request.since_ms)
         self._note_epoch(attachment, request.partition, request.epoch)
         leases: dict[int, tuple[int, int]] = {}
-        for chunk, start, stop in _of_source(self._nacking.values(), source):
-            for index in range(start, stop):
+        for part in _of_source(self._nacking.values(), source):
+            chunk = part.chunk
+            for index in part.indices:
                 leases[chunk.positions[index]] = chunk.attempts[index], _lease_ms(chunk.lease_s)
         for chunk in self._inbox.leases:
             if chunk.source == source and request.partition not in attachment.deposed:

@@ -120,10 +120,10 @@ class Subscription:
         inbox.check()
         granted = taken = [] if inbox.closed else self._take(limit, now_s, reserves=reserve)
         if reserve:
-            for chunk, start, stop in taken:
-                chunk.reserved.update(range(start, stop))
-                chunk.running.update(range(start, stop))
-                chunk.give_up_permits(start, stop)
+            for part in taken:
+                part.chunk.reserved.update(part.indices)
+                part.chunk.running.update(part.indices)
+                part.chunk.give_up_permits(part.start, part.stop)
         elif not start_unclaimed(taken, now_s):
             granted = await self._claim(taken, now_s + _CLAIM_GRACE_S)
         batch = DeliveryBatch(self, granted)
@@ -222,7 +222,8 @@ class Subscription:
 
     async def claim(self, event: Slice) -> bool:
         """Announce a reserved event, and claim it if it needs that; see `Delivery.start`."""
-        chunk, index, _ = event
+        chunk = event.chunk
+        index = event.start
         deadline_s = anyio.current_time() + _RESERVED_CLAIM_S
         while (starts := chunk.starts) and not starts.try_start(chunk.number + index):
             if not chunk.is_leased(index) or anyio.current_time() >= deadline_s:
@@ -310,10 +311,10 @@ class Subscription:
 
     def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""
-        chunk, index, _ = event
+        chunk = event.chunk
         if chunk.attachment.cooperative:
-            self._inbox.release(chunk, (index,), cause)
-        elif chunk.marks[index] == OPEN:
+            self._inbox.release(chunk, event.indices, cause)
+        elif chunk.marks[event.start] == OPEN:
             self.nack_soon((event,), reason)
         self._settle((event,))
 
@@ -481,11 +482,11 @@ class Subscription:
             raise _leader_changed(error) from None
 
     async def _extend_once(self, event: Slice, extend_ms: int) -> None:
-        chunk, index, _ = event
+        chunk = event.chunk
         holder = await self._membership.lease_holder(chunk)
         if event.was_left_behind(holder):
             raise LeaseLost(_LEFT_BEHIND)
-        attempt = chunk.attempts[index]
+        attempt = chunk.attempts[event.start]
         reply = holder.extend(chunk.source, event.runs(), attempt, extend_ms, started=True)
         await self._lease_response(chunk, holder, reply)
         self._inbox.extend(chunk, anyio.current_time() + extend_ms / 1000)
@@ -510,9 +511,9 @@ def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
     """Split the events to be nacked into smaller lists, to limit the requests in flight."""
     group: list[Slice] = []
     size = 0
-    for chunk, start, stop in slices:
-        for at in range(start, stop, _NACKS_IN_FLIGHT):
-            part = Slice(chunk, at, min(at + _NACKS_IN_FLIGHT, stop))
+    for whole in slices:
+        for at in whole.indices[::_NACKS_IN_FLIGHT]:
+            part = Slice(whole.chunk, at, min(at + _NACKS_IN_FLIGHT, whole.stop))
             if size + part.stop - part.start > _NACKS_IN_FLIGHT:
                 yield group
                 group = []

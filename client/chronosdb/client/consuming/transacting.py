@@ -33,9 +33,9 @@ class Transactor:
                 f"a transaction acknowledges events of one partition, but this batch spans"
                 f" {partitions}: use one transaction for each part of batch.by_partition()"
             )
-        is_nested = all(chunk.running.issuperset(range(*span)) for chunk, *span in slices)
-        for chunk, start, stop in slices:
-            chunk.running.update(range(start, stop))
+        is_nested = all(part.chunk.running.issuperset(part.indices) for part in slices)
+        for part in slices:
+            part.chunk.running.update(part.indices)
 
         async def abort(error: BaseException) -> None:
             if isinstance(error, Exception):
@@ -43,8 +43,8 @@ class Transactor:
             elif is_nested:
                 # The enclosing block decides whether this was a timeout or a shutdown. Only keep it
                 # from acking.
-                for chunk, start, stop in slices:
-                    chunk.aborted |= frozenset(range(start, stop))
+                for part in slices:
+                    part.chunk.aborted |= frozenset(part.indices)
             else:
                 settler.interrupt(slices, error)
 
@@ -66,8 +66,8 @@ class Transactor:
         return TransactionBlock(self.seams, commit, abort)
 
     def _release(self, slices: Sequence[Slice]) -> None:
-        for chunk, start, stop in slices:
-            self.inbox.release(chunk, range(start, stop), "interrupted")
+        for part in slices:
+            self.inbox.release(part.chunk, part.indices, "interrupted")
         self._settle(slices)
 
     def _settle(self, slices: Sequence[Slice]) -> None:
