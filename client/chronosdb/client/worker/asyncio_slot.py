@@ -48,8 +48,8 @@ class AsyncioSlot(Slot):
         self.invoke = self._invoke_adopted if self._adopter else self._invoke_entered
         #: The scopes around the handler itself, inside any async middleware.
         self._handler_scopes: set[CallScope] = set()
-        #: Set when a call ends. It wakes this task a round sooner than the call's task would.
-        self._ended = asyncio.Event()
+        #: Done when a call ends. It wakes this task a round sooner than the call's task would.
+        self._ended: asyncio.Future[None] | None = None
 
     @override
     def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
@@ -74,7 +74,7 @@ class AsyncioSlot(Slot):
             return await self._call.run(task, self._layers(event))
         finally:
             self._adopter.remove(task)
-            self._ended.set()
+            self._note_end()
 
     async def _invoke_entered(self, event: Delivery) -> object:
         """Make a call in a scope of its own."""
@@ -84,14 +84,18 @@ class AsyncioSlot(Slot):
                 return await self._call.run(_current_task(), self._layers(event))
             raise asyncio.CancelledError
         finally:
-            self._ended.set()
+            self._note_end()
+
+    def _note_end(self) -> None:
+        if self._ended is not None and not self._ended.done():
+            self._ended.set_result(None)
 
     async def _wait_for(self, task: asyncio.Task[None]) -> None:
         """Wait for a call's task, also if this task is cancelled meanwhile."""
-        self._ended.clear()
         try:
             if not task.done():
-                await self._ended.wait()
+                self._ended = self._loop.create_future()
+                await self._ended
         except asyncio.CancelledError as cancellation:
             # `asyncio.run` ends by cancelling all tasks. Unlike anyio, it gives no message.
             await self._unwind(task, is_cancelled=not cancellation.args and task.cancelling() > 0)
