@@ -1,6 +1,7 @@
 """Measure how the workers of three machines share the work, and what they cost when idle.
 
-One computer cannot give each worker a core, so the rate stays the same while their number grows.
+One computer cannot give each worker a core, so this measures the busiest process at several rates.
+The idle cost is measured after the lowest rate.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import product
 from operator import sub
 from typing import Final
 
@@ -25,17 +27,24 @@ _PARTITIONS: Final = 18
 _REST_FACTOR: Final = 3
 
 
-def piece(count: Sequence[int] = (1, 3), rate: int = 200, seconds: float = 12.0) -> Piece:
-    """Build a case for each number of workers per machine."""
+def piece(
+    count: Sequence[int] = (1, 3), rate: Sequence[int] = (200, 400, 800), seconds: float = 12.0
+) -> Piece:
+    """Build a case for each number of workers per machine, and each rate."""
     cases = [
-        Case(f"{_MACHINES} machines of {n}", partial(_measure, n, rate, seconds)) for n in count
+        Case(
+            f"{_MACHINES} machines of {workers}, {each:,}/s",
+            partial(_measure, workers, each, seconds, rests=each == min(rate)),
+        )
+        for workers, each in product(count, rate)
     ]
     title = (
-        f"machines: {rate:,} single events a second to {_TOPICS * _PARTITIONS} partitions with three"
-        f" replicas, consumed meanwhile, for {seconds:g} s; then as long idle, after a rest"
+        f"machines: single events to {_TOPICS * _PARTITIONS} partitions with three replicas,"
+        f" consumed meanwhile, for {seconds:g} s; then as long idle, after a rest"
     )
     columns = (
         "busiest CPU µs/event",
+        "busiest CPU %",
         "server CPU %",
         "publish p99 ms",
         "late p99 ms",
@@ -45,16 +54,19 @@ def piece(count: Sequence[int] = (1, 3), rate: int = 200, seconds: float = 12.0)
     return Piece("machines", title, cases, columns=columns, baseline=cases[0].name)
 
 
-def _measure(workers: int, rate: int, seconds: float, lab: Lab) -> Figures:
+def _measure(workers: int, rate: int, seconds: float, lab: Lab, *, rests: bool) -> Figures:
     idle: dict[str, float] = {}
 
     @contextmanager
     def serving(lab: Lab, machines: int) -> Iterator[tuple[day.Queue, Callable[[], list[float]]]]:
         with day.serving(_TOPICS, _PARTITIONS, (), lab, machines, workers=workers) as started:
             yield started
-            idle.update(_idle(started[1], seconds, machines * workers))
+            if rests:
+                idle.update(_idle(started[1], seconds, machines * workers))
 
-    return {**day.measure(serving, _MACHINES, rate, seconds, lab), **idle}
+    figures = day.measure(serving, _MACHINES, rate, seconds, lab)
+    busiest_s = figures["busiest CPU µs/event"] / 1e6
+    return {**figures, "busiest CPU %": busiest_s * rate * 100, **idle}
 
 
 def _idle(cpu_s: Callable[[], list[float]], seconds: float, workers: int) -> Figures:
