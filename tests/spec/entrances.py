@@ -302,7 +302,7 @@ class Kafka:
         key = content.key and content.key.encode()
         async with self._world.kafka(partition) as raw:
             if self._last_partition:  # It is refused if another node leads that partition.
-                nothing = record(None, key=b"unused", event_id="unused")
+                nothing = record(None, key=b"unused", event_id="unused", timestamp=0)
                 result = await raw.produce(nothing, partition=self._last_partition)
                 self.knows_count = not result.error_code
             one = record(value, key=key, event_id=content.id, **options)

@@ -126,10 +126,8 @@ async def test_a_record_stays_where_it_was_sent_once_producers_know_the_count(cl
         assert sorted(await stored(db)) == [(0, KEY, b"late"), (1, KEY, b"elsewhere")]
 
 
-@pytest.mark.parametrize(("timestamp", "partition"), [(1000, 0), (999, 3)])
-async def test_only_records_from_before_one_for_a_new_partition_are_forwarded(
-    clock, timestamp, partition
-):
+@pytest.mark.parametrize(("timestamp", "partition"), [(1001, 0), (1000, 3), (999, 3)])
+async def test_only_records_later_than_one_for_a_new_partition_stay(clock, timestamp, partition):
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 4)
         await raw.produce(record(b"proof", timestamp=1000), partition=1)
@@ -141,7 +139,7 @@ async def test_only_records_from_before_one_for_a_new_partition_are_forwarded(
 async def test_one_producer_proves_nothing_about_another(clock):
     async with kafka_broker(clock) as (node, db, raw):
         await db.split_topic("t", 4)
-        await raw.produce(record(b"proof"), partition=1)
+        await raw.produce(record(b"proof", timestamp=1), partition=1)
         await (await RawKafka.connect(node)).produce(record(key=KEY))
         assert (3, KEY, b"v") in await stored(db)
 
@@ -149,7 +147,7 @@ async def test_one_producer_proves_nothing_about_another(clock):
 async def test_a_producer_that_knew_of_one_split_may_not_know_of_the_next(clock):
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 2)
-        await raw.produce(record(b"proof"), partition=1)
+        await raw.produce(record(b"proof", timestamp=1), partition=1)
         await db.split_topic("t", 4)
         await raw.produce(record(key=KEY), partition=1)
         assert (3, KEY, b"v") in await stored(db)
@@ -171,7 +169,7 @@ async def test_a_transaction_is_placed_in_the_same_way(clock):
         producer = await Producer.start(node)
         await producer.write(record(b"new", key=KEY))
         await producer.write(timer(), partition=1)
-        await producer.write(record(b"informed", key=KEY))
+        await producer.write(record(b"informed", key=KEY, timestamp=2000))
         assert not await producer.end()
         assert sorted(await stored(db)) == [(0, KEY, b"informed"), (3, KEY, b"new"), (3, KEY, b"v")]
 

@@ -58,13 +58,14 @@ class Origin(NamedTuple):
         """Tell whether the producer knew of the last split when it chose partition `index`.
 
         Only a record for a new partition proves that. A metadata response does not, because a
-        producer may still send the records that it had queued before it.
+        producer may still send the records that it had queued before it. A record with the same
+        timestamp as the proof can be one of those.
         """
         key = topic.id, topic.partitions
         if index >= topic.past_splits[-1].partitions:
             self.known_counts.setdefault(key, self.created_ms)
             return True
-        return key in self.known_counts and self.known_counts[key] <= self.created_ms
+        return key in self.known_counts and self.known_counts[key] < self.created_ms
 
 
 @final
