@@ -401,6 +401,17 @@ def test_a_change_that_runs_out_of_time_continues_at_its_cursor(page, site):
 
 
 @pytest.mark.soak
+def test_a_refused_change_is_not_reported_as_skipped(page, site):
+    site.db.create_topic("refused")
+    site.db.publish("refused", "", after=600)
+    log_in(page, "events?topic=refused")
+    refusal = {"detail": "finish the upgrade"}
+    page.route("**/event?*", lambda route: route.fulfill(status=409, json=refusal))
+    page.get_by_label("Select this row").check()
+    act(page, "Cancel selected", "Cancel 1 event?", "finish the upgrade")
+
+
+@pytest.mark.soak
 def test_pause_a_schedule(page, site):
     site.db.create_topic("reports")
     site.db.schedules.put("nightly", "reports", "", cron="0 3 * * *")

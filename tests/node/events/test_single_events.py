@@ -101,8 +101,8 @@ async def test_half_a_place_is_refused(node, db):
     await Api(node).call("POST", RETRY, 400, all=True, **place)
 
 
-@pytest.mark.long
-async def test_any_node_takes_the_request_unless_the_leader_is_too_old(clock, monkeypatch):
+def make_leaders_old(monkeypatch):
+    """Have every node refuse a `ChangeAt` from another, as a node of 0.7.0 does."""
     decode = fanout_messages.decode_request
 
     def decode_as_before(peer, body):
@@ -110,14 +110,44 @@ async def test_any_node_takes_the_request_unless_the_leader_is_too_old(clock, mo
             raise ProtocolError("unknown tag")
         return envelope
 
+    monkeypatch.setattr(fanout_messages, "decode_request", decode_as_before)
+
+
+def place_in(stored):
+    return {name: stored[name] for name in ("message_id", "partition", "offset")}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_any_node_changes_an_event_whatever_its_leaders_version(clock, monkeypatch, is_old):
+    if is_old:
+        make_leaders_old(monkeypatch)
     async with cluster_api(clock) as (api, _):
-        stored = await api.post("/topics/t/events", message_id="a", json=1, after="1h")
-        query = {name: stored[name] for name in ("message_id", "partition", "offset")}
+        for method, options in ("PATCH", {}), ("DELETE", {}), ("DELETE", {"running": True}):
+            body = {"after": "2h"} if method == "PATCH" else None
+            outcome = "rescheduled" if body else "cancelled"
+            query = place_in(await api.post("/topics/t/events", json=1, after="1h")) | options
+            for _ in range(3):  # The nodes take turns.
+                response = await api.send(method, EVENT, params=query, json=body)
+                assert response.json()["outcome"] == outcome
 
-        async def statuses():
-            sent = [await api.send("DELETE", EVENT, params=query) for _ in range(3)]
-            return sorted(response.status_code for response in sent)
 
-        assert await statuses() == [200, 200, 200]
-        monkeypatch.setattr(fanout_messages, "decode_request", decode_as_before)
-        assert await statuses() == [200, 409, 409]
+@pytest.mark.long
+async def test_an_old_leader_makes_a_retry_due(clock, monkeypatch):
+    make_leaders_old(monkeypatch)
+    async with cluster_api(clock) as (api, nodes), nodes.library() as db, join(db) as events:
+        place = await publish(db)
+        for _ in range(3):
+            await (await events.receive(5)).nack(delay=3600)
+            assert (await api.post(RETRY, ids=["a"], **place))["count"] == 1
+
+
+@pytest.mark.long
+async def test_an_old_leader_spares_the_successor_of_a_replaced_event(clock, monkeypatch):
+    make_leaders_old(monkeypatch)
+    async with cluster_api(clock) as (api, nodes), nodes.library() as db:
+        query = {"message_id": "a", **await publish(db, after="1h")}
+        await publish(db, after="2h")
+        sent = [await api.send("DELETE", EVENT, params=query) for _ in range(3)]
+        assert sorted(response.status_code for response in sent) == [404, 409, 409]
+        assert (await db.get("t", "a")).state == "pending"

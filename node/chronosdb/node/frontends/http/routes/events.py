@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, TypeAlias, cast
 
 from chronosdb.common import bulk
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
@@ -44,6 +45,9 @@ _ACTIONS: Final[dict[type[m.Withdraw] | None, ChangeAction]] = {
     m.WithdrawRetries: "retries",
     m.WithdrawRunning: "running",
 }
+
+#: Changes an event, given its topic, partition and id, and its key by name.
+_Change: TypeAlias = Callable[..., Awaitable[Outcome]]
 
 
 class Lookup(Keyed):
@@ -123,9 +127,9 @@ async def cancel_event(
 
     cancel = withdraw if kind else call.session.cancel
     if place := place_of(query.partition, query.offset):
-        outcome = await _change_at(
-            call, topic, message_id, place, _ACTIONS[kind], key=query.raw_key()
-        )
+        raw_id = check_message_id(message_id)
+        request = ChangeAt(topic, *place, raw_id, _ACTIONS[kind], key=query.raw_key())
+        outcome = await _change_at(call, request, cancel)
     else:
         outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
@@ -141,12 +145,12 @@ async def reschedule_event(
     """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
     due = new_due_ms(body.at, body.after, call.now_ms())
     due = NOW if due is None else due
+    move = partial(call.session.reschedule, due_ms=due)
     if place := place_of(query.partition, query.offset):
-        outcome = await _change_at(
-            call, topic, message_id, place, "change", key=query.raw_key(), due=due
-        )
+        raw_id = check_message_id(message_id)
+        request = ChangeAt(topic, *place, raw_id, "change", due, query.raw_key())
+        outcome = await _change_at(call, request, move)
     else:
-        move = partial(call.session.reschedule, due_ms=due)
         outcome = await _change(call, topic, message_id, query.raw_key(), move)
     if outcome != "rescheduled":
         reason = "was cancelled" if outcome == "cancelled" else "has already fired"
@@ -230,7 +234,7 @@ async def _change(
     topic: str,
     message_id: str,
     key: bytes | None,
-    change: Callable[..., Awaitable[Outcome]],
+    change: _Change,
 ) -> Outcome:
     """Apply a change to each match, and return the outcome. Raises NotFound."""
     session = call.session
@@ -261,31 +265,31 @@ def place_of(partition: int | None, offset: int | None) -> tuple[int, int] | Non
     return None
 
 
-async def send_change(call: Call, request: ChangeAt) -> Outcome:
-    """Have a partition's leader change the event at an offset."""
-    try:
+async def send_change(call: Call, request: ChangeAt, by_id: _Change) -> Outcome:
+    """Have a partition's leader change the event at an offset.
+
+    A leader of 0.7.0 knows only ids. It is asked with `by_id`, provided that this is the id's newest
+    event. A withdrawal then also reaches the earlier ones.
+    """
+    with suppress(ProtocolError):
         return cast("Outcome", (await call.retry(call.session.on_leader, request)).outcome)
-    except ProtocolError as error:
+    event = request.topic, request.partition, request.message_id
+    newest = await call.retry(call.session.get, *event)
+    if not newest.state:
+        return "not_found"
+    if newest.offset != request.offset:
         raise Conflict(
-            "the partition's leader is too old to change an event by its offset:"
-            " finish the upgrade, or name the event by its id alone"
-        ) from error
+            "this is not the newest event of its id, and the partition's leader is too old to change"
+            " it by its offset: finish the upgrade"
+        )
+    return await call.retry(by_id, *event, key=request.key)
 
 
-async def _change_at(
-    call: Call,
-    topic: str,
-    message_id: str,
-    place: tuple[int, int],
-    action: ChangeAction,
-    *,
-    key: bytes | None,
-    due: int | None = None,
-) -> Outcome:
-    """Apply a change to the event at a place, and return the outcome. Raises NotFound."""
-    request = ChangeAt(topic, *place, check_message_id(message_id), action, due, key)
-    if (outcome := await send_change(call, request)) == "not_found":
-        raise _unknown(topic, message_id, f" at offset {place[1]} of partition {place[0]}")
+async def _change_at(call: Call, request: ChangeAt, by_id: _Change) -> Outcome:
+    """Apply a change to the event at an offset, and return the outcome. Raises NotFound."""
+    if (outcome := await send_change(call, request, by_id)) == "not_found":
+        where = f" at offset {request.offset} of partition {request.partition}"
+        raise _unknown(request.topic, request.message_id.decode(), where)
     return outcome
 
 

@@ -43,6 +43,7 @@ from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS, ActiveState
+from chronosdb.wire.routing import Outcome
 
 routes: Final = Routes("Stories")
 
@@ -188,10 +189,6 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
     partitions = await call.partitions(Action.CHANGE, topic)
     result = Affected()
     ids = None if body.ids is None else [check_message_id(str(one)) for one in body.ids]
-    if ids and (place := place_of(body.partition, body.offset)):
-        outcome = await send_change(call, ChangeAt(topic, *place, ids[0], "retry", group=group))
-        result.count = int(outcome == "rescheduled")
-        return result
 
     async def step(partition: int, position: int | None) -> int | None:
         done = await call.session.on_leader(
@@ -200,5 +197,13 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
         result.count += done.count
         return done.next
 
-    result.stop_at(await _LISTING.walk(call, partitions, step, body.cursor))
+    async def by_id(_topic: str, partition: int, *_: object, **__: object) -> Outcome:
+        await step(partition, None)
+        return "rescheduled" if result.count else "not_found"
+
+    if ids and (place := place_of(body.partition, body.offset)):
+        request = ChangeAt(topic, *place, ids[0], "retry", group=group)
+        result.count = int(await send_change(call, request, by_id) == "rescheduled")
+    else:
+        result.stop_at(await _LISTING.walk(call, partitions, step, body.cursor))
     return result

@@ -8,11 +8,14 @@ export const TOPICS_MAX = 50;
 let clockOffsetMs = 0;
 let reads = new AbortController();
 
-/** A failed request. `status` is 0 without a response, and `needs` names a missing grant. */
+/**
+ * A failed request. `status` is 0 without a response, `needs` names a missing grant, and `outcome`
+ * says what has become of an event.
+ */
 export class ApiError extends Error {
-  constructor(status, message, needs) {
+  constructor(status, message, details) {
     super(message);
-    Object.assign(this, { status, needs });
+    Object.assign(this, { status, needs: details?.needs, outcome: details?.outcome });
   }
 }
 
@@ -62,7 +65,7 @@ export async function request(method, route, body) {
   throw new ApiError(
     response.status,
     problem.detail ?? `The request failed with status ${response.status}.`,
-    problem.details?.needs,
+    problem.details,
   );
 }
 

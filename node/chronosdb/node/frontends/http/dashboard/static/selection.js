@@ -51,7 +51,7 @@ export const eachRow = (rows, send) => ({
     const errors = results.flatMap((result) => result.reason ?? []);
     const skipped = errors.length + results.filter(({ value }) => value?.count === 0).length;
     const count = rows.length - skipped;
-    const fault = errors.find(({ status }) => ![404, 409].includes(status));
+    const fault = errors.find(({ status, outcome }) => status !== 404 && !outcome);
     if (fault) throw count ? new Error(`${count} of ${rows.length} done. ${fault.message}`) : fault;
     const partly = results.filter(({ value }) => value?.outcome === "partly_cancelled").length;
     const note = partly ? ` A group had already started ${partly}.` : "";
