@@ -8,10 +8,8 @@ from chronosdb.node.runtime.watched_views import WatchedViews
 
 #: These read outside an attempt, so a slow disk stalls the node there. Do not add to them.
 KNOWN = {
-    "Eraser._erase_page",
     "KeyScan._search",
     "PartitionState._restore_ended",
-    "Remover._pass",
     "Withdrawer._plan",
 }
 

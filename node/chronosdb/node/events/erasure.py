@@ -251,7 +251,7 @@ class Eraser:
         unfired = [offset for offset in offsets if offset in leader.timers.pending]
         # First, so that no failure of these events is logged after their erasure.
         positions = await self._end_deliveries(leader, offsets)
-        failures = [] if self._is_upgraded else _failures(leader, positions)
+        failures = [] if self._is_upgraded else await leader.read(_failures, leader, positions)
         digest = key_digest(request.topic, request.key)
         erasure = Erasure(np.array(offsets, "<i8").tobytes(), failures, digest)
         counts = await _write(leader, erasure, request.token)
@@ -304,7 +304,8 @@ def _partitions(*topics: TopicInfo | None) -> set[_Address]:
 
 async def _verified(leader: Partition, candidates: list[int], key: bytes) -> list[int]:
     """Return those of the key index's offsets that are stored and have the key."""
-    stored = [o for o in candidates if o < leader.end_offset and leader.is_stored(o)]
+    committed = [offset for offset in candidates if offset < leader.end_offset]
+    stored = await leader.read(lambda: list(filter(leader.is_stored, committed)))
     found: list[int] = []
 
     def compare(first: int, page: Page) -> None:

@@ -98,8 +98,8 @@ class Erasures(View):
 
     def saved_jobs(self) -> Iterator[Job]:
         """Yield the unfinished erasures that a checkpoint has saved. Does blocking I/O."""
-        rows = self._store.scan(_job_key(self.removed_lsn + 1), _job_key(2**63))
-        return (_decode_job(raw) for _, raw in rows)
+        for _, raw in self._store.scan(_job_key(self.removed_lsn + 1), _job_key(2**63)):
+            yield _decode_job(raw)
 
     def save_removed(self, lsn: int, start_lsn: int) -> None:
         """Store that the erasures up to `lsn` are finished. Does blocking I/O.
