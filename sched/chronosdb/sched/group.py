@@ -363,8 +363,6 @@ class GroupQueue:
             for span in self._leases.settle_spans(self.visible.after(start, kept), stop):
                 self._requeue_unsent(span, now_ms)
 
-    untake = undo_take  # Former name, kept for compatibility.
-
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:  # noqa: ARG002
         """Record an ack for the events numbered `[start, stop)`, whichever consumer holds them.
 
