@@ -16,8 +16,8 @@ def ack_attempts(
 ) -> list[Future[ChronosError | None]]:
     """Ack deliveries, given as (position, attempt), and return a future for each write.
 
-    The ack of an earlier attempt counts
-    too, but does not free the event's key, because another client may be handling the event.
+    The ack of an earlier attempt counts too, but does not free the event's key, because another
+    client may be handling the event.
     """
     wanted = set(attempts)
     acked = RunSet((position, position + 1) for position, _ in sorted(wanted))
