@@ -33,3 +33,13 @@ async def test_a_partition_without_a_leader_names_the_node_that_it_waits_for(clo
         await trio.sleep(6)
         with pytest.raises(ChronosError, match=f"replicas on {leader}.*chronos cluster status"):
             await db.publish("t", b"during")
+
+
+async def test_a_closed_client_of_a_cluster_is_not_taken_for_an_outage(clock):
+    async with cluster(clock) as nodes:
+        await nodes.topic("t", 1)
+        async with nodes.library() as db:
+            await db.publish("t", b"before", message_id="a")
+        with pytest.raises(ChronosError, match=r"the client is closed.*block$") as raised:
+            await db.cancel("t", "a")
+        assert not raised.value.retryable

@@ -260,7 +260,7 @@ class Cluster:
         try:
             return self._nodes.at(address)
         except ConnectionLost as error:
-            if not self.clustered:
+            if not (self.clustered and error.retryable):
                 raise
             raise type(error)(
                 f"{error.message}; that node leads partition {partition.number} of topic"
