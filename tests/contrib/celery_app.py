@@ -194,11 +194,15 @@ def fatal(task) -> str:
 
 
 class OwnRequest(Request):
-    """A request class that reports its start to nobody."""
+    """A request class whose methods cannot be replaced by assignment."""
 
     def __setattr__(self, name, value):
         if name not in {"on_accepted", "execute_using_pool"}:
             super().__setattr__(name, value)
+
+
+class DerivedPool(thread.TaskPool):
+    """A pool that runs its tasks as Celery's own does."""
 
 
 class OwnPool(thread.TaskPool):
@@ -255,7 +259,7 @@ class Batched(Task):
         return receive
 
 
-#: Tasks whose start the broker cannot check. A worker has them only if a test asks for that.
+#: Tasks with classes of their own. A worker has them only if a test asks for that.
 UNUSUAL = {
     "strategy": {"base": Collected},
     "batch": {"base": Batched},

@@ -33,10 +33,7 @@ def received(site):
     return (site.directory / "log").read_text().count("] received")
 
 
-@pytest.mark.parametrize(
-    ("kind", "pool"),
-    [("strategy", "prefork"), soak("request", "threads"), soak("pool", "custom")],
-)
+@pytest.mark.parametrize(("kind", "pool"), [("strategy", "prefork"), soak("pool", "custom")])
 def test_a_task_whose_start_is_not_checked_runs_once(make_site, db, name, kind, pool):
     site = make_site(unusual=kind, worker_prefetch_multiplier=0)
     place = f"{name}.celery", "celery"
@@ -103,6 +100,26 @@ def test_a_task_that_kills_its_batches_workers_ends_as_a_dead_letter_alone(make_
         until(lambda: process.poll() or not db.group(topic, "celery").lag)
     assert sorted(batches(site)) == ["fine", "fine,poison", "fine,poison", "poison"]
     assert [letter.message_id for letter in db.dlq.list(topic)] == [poison.id]
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool"), [("request", "prefork"), soak("request", "threads"), ("pool", "custom")]
+)
+def test_a_pause_takes_back_the_tasks_of_a_derived_class(make_site, db, name, kind, pool):
+    site = make_site(unusual=kind, worker_prefetch_multiplier=10)
+    site.custom_pool = "celery_app:DerivedPool"
+    place = f"{name}.celery", "celery"
+    labels = [str(number) for number in range(5)]
+    with site.worker(pool, "-c", "1"):
+        for label in labels:
+            site.app.send_task("unusual", [label], {"wait": True})
+        until(lambda: received(site) == len(labels) and site.labels())
+        db.pause_group(*place)
+        until(lambda: db.group(*place).members[0].leased == 1, within_s=10)
+        (site.directory / "go").touch()
+        db.resume_group(*place)
+        until(lambda: not db.group(*place).lag)
+    assert sorted(site.labels()) == labels
 
 
 def test_a_strategy_gets_its_whole_prefetch_count_beside_another_worker(make_site):

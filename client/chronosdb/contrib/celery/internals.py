@@ -14,8 +14,6 @@ from pkgutil import resolve_name
 from typing import Any, Final
 from weakref import WeakSet
 
-from kombu.utils.imports import symbol_by_name
-
 _CONSUMER: Final = "celery.worker.consumer.consumer"
 _STRATEGY: Final = "celery.worker.strategy"
 _MIGRATE: Final = "celery.contrib.migrate"
@@ -25,6 +23,7 @@ _MIGRATE_COMMAND: Final = "celery.bin.migrate"
 NAMES: Final = {
     f"{_CONSUMER}:Consumer.create_task_handler": "tells a worker's consumer of tasks from others",
     f"{_CONSUMER}:Consumer._limit_move_to_pool": "passes on a task that has its token",
+    "celery.concurrency.base:BasePool.on_apply": "tells Celery's own pools from others",
     f"{_STRATEGY}:default": "is the only strategy whose tasks are certain to be checked",
     "celery.worker.worker:WorkController._process_task_sem": "tells that tasks wait for a slot",
     "celery.worker.worker:WorkController.semaphore": "frees the slot of a task that may not start",
@@ -104,13 +103,15 @@ def pool_size(worker: Any) -> int:
 
 
 def runs_as_usual(consumer: Any, name: str) -> bool:
-    """Tell whether a worker runs a task with Celery's own strategy, request class and pool."""
-    request = symbol_by_name(consumer.app.tasks[name].Request)
-    return (
-        getattr(consumer.strategies.get(name), "__module__", None) == _STRATEGY
-        and request is resolve_name("celery.worker.request:Request")
-        and type(consumer.pool).__module__.startswith("celery.concurrency.")
-    )
+    """Tell whether Celery's own strategy and pool methods take a task to its start.
+
+    The task's request class makes no difference, because that strategy overrides how it executes.
+    """
+    pool = type(consumer.pool)
+    modules = pool.apply_async.__module__, pool.on_apply.__module__
+    has_usual_pool = all(module.startswith("celery.concurrency.") for module in modules)
+    strategy = consumer.strategies.get(name)
+    return has_usual_pool and getattr(strategy, "__module__", None) == _STRATEGY
 
 
 def is_task_consumer(callback: object) -> bool:
@@ -163,10 +164,10 @@ def intercept(request: Any, method: str, replacement: Callable[..., None]) -> No
     """Have the next call of a request's `on_accepted` or `execute_using_pool` go elsewhere."""
 
     def once(*arguments: Any) -> None:
-        delattr(request, method)
+        del vars(request)[method]
         replacement(*arguments)
 
-    setattr(request, method, once)
+    vars(request)[method] = once
 
 
 def intercept_waiting(consumer: Any, replacement: Callable[..., None]) -> None:

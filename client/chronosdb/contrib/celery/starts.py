@@ -6,7 +6,7 @@ without `acks_late` is also acked at that point, on condition that its lease sti
 never starts twice.
 
 Celery has no hook for that moment. So we wrap one method of each `Request`, until its first call.
-A strategy, request class or pool of the application's own may never call that method. So nothing takes
+A strategy or a pool of the application's own may never call that method. So nothing takes
 such a task back after its receipt. For the count of crashes (I19), it starts at that method, or when
 its strategy gives work to the pool.
 """
