@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import operator
 import sys
-import types
-from collections.abc import Coroutine, Generator
+from collections.abc import Coroutine
 from contextvars import Context
 from typing import Any
 
@@ -31,38 +29,46 @@ else:
     ) -> asyncio.Task[None] | None:
         """Do the same without `eager_start`, with the functions of "Extending asyncio"."""
         loop = caller.get_loop()
-        steps = _with_early_step(coroutine)
-        task = asyncio.Task(steps, loop=loop, context=context)
+        requests: list[Any] = []
+        steps = _after_early_step(coroutine, context, requests)
+        steps.send(None)
+        task = asyncio.Task(steps, loop=loop)
         asyncio._leave_task(loop, caller)  # noqa: SLF001 - documented
         asyncio._enter_task(loop, task)  # noqa: SLF001 - documented
+        request: Any = coroutine
         try:
-            return task if context.run(steps.send, None) else None
+            request = context.run(next, coroutine.__await__(), coroutine)
         finally:
+            requests.append(request)
             asyncio._leave_task(loop, task)  # noqa: SLF001 - documented
             asyncio._enter_task(loop, caller)  # noqa: SLF001 - documented
-
-    @types.coroutine
-    def _pause(is_waiting: bool) -> Generator[bool, None, None]:
-        """Return to `start_task`, and go on at the task's own first step."""
-        yield is_waiting
-
-    async def _with_early_step(coroutine: Coroutine[Any, Any, None]) -> None:
-        """Make a coroutine's first step for `start_task`, and all others for the task."""
-        request: Any = next(coroutine.__await__(), coroutine)
-        if request is coroutine:
-            await _pause(False)
-            return
         # A task clears this flag of a future that it is given. Until then, no other can await it.
-        if is_future := asyncio.isfuture(request):
+        if asyncio.isfuture(request):
             request._asyncio_future_blocking = False  # noqa: SLF001 - the protocol of futures
-        try:
-            await _pause(True)
-        except asyncio.CancelledError as cancellation:
+        return None if request is coroutine else task
+
+    async def _after_early_step(
+        coroutine: Coroutine[Any, Any, None], context: Context, requests: list[Any]
+    ) -> None:
+        """Make all steps of a coroutine but the first, whose result arrives in `requests`."""
+        cancelled_with = None
+        # The first wait returns to `start_task`, and ends at the task's own first step. More are
+        # needed only if the early step runs the event loop itself, as with nest_asyncio.
+        wait_s = 0.0
+        while not requests:
+            try:
+                await asyncio.sleep(wait_s)
+            except asyncio.CancelledError as cancellation:
+                cancelled_with = cancellation.args
+            wait_s = 0.001
+        if (request := requests.pop()) is coroutine:
+            return
+        if cancelled_with is not None:
             # The task did not know the future yet. Cancel again, so that it passes that on.
             task = asyncio.current_task()
             assert task is not None
             task.uncancel()
-            task.cancel(*cancellation.args)
-        if is_future:
+            task.cancel(*cancelled_with)
+        if asyncio.isfuture(request):
             request._asyncio_future_blocking = True  # noqa: SLF001 - the protocol of futures
-        await drive(operator.call, coroutine, request)
+        await drive(context.run, coroutine, request)
