@@ -412,6 +412,17 @@ def test_a_lag_may_lack_one_task_for_each_slot_of_a_killed_celery_worker(lost, i
     assert ("lags_are_exact" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(
+    ("steps", "lag", "is_broken"),
+    [("retry_letters reset", 2, False), ("retry_letters reset", 3, True), ("reset", 2, True)],
+)
+def test_a_lag_counts_a_retried_dead_letter_twice_after_a_reset(steps, lag, is_broken):
+    spans = [Span(step, (0,), 1, 2) for step in steps.split()]
+    job = Job("a.0", "a", 0.2, "reject")
+    program, history = case([(job, 0)], spans=spans, **reading("lags", {"g": lag}))
+    assert ("lags_are_exact" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("upcoming", "is_broken"), [(2, False), (3, True)])
 def test_a_rescheduled_event_is_upcoming_at_both_of_its_times(upcoming, is_broken):
     changes = [Change("reschedule", TIMER, 1, 1.1, "rescheduled")]

@@ -143,12 +143,20 @@ def lags_are_exact(around):
                 if history.publishes[job].acked_s < reading.begin_s - 0.5 - around.slack_s
             ]
             most = inf if overlap(schedules, 0, reading.end_s) else len(stored)
+            most += _retried_letters(history, calls, reading.end_s)
             lag = reading.value.get(group.name)
             least = len(waiting) - around.ledger.lost_by_kills(group)
             yield Judged(lag is not None)
             if lag is not None and not least <= lag <= most:
                 text = f"the lag of {group.name} is {lag} at {reading.begin_s:.3f}"
                 yield f"{text}, not {least} to {most}", *around.about(*history.publishes)
+
+
+def _retried_letters(history, calls, end_s):
+    """Count the copies of dead letters that a reset has put beside their originals."""
+    if not all(overlap(history.periods_of(step), 0, end_s) for step in ("retry_letters", "reset")):
+        return 0
+    return len({one.job for one in calls if one.job.then in {"reject", "crash"}})
 
 
 def stories_are_found(around):
