@@ -91,6 +91,11 @@ def test_a_worker_that_turns_slow_hands_its_buffer_back():
 
 
 @pytest.mark.long
+def test_a_key_stays_in_order_when_an_ack_crosses_the_request_for_a_buffer():
+    assert new_faults(generate("node", 104013)) == []
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "keyed"])
 def test_a_frozen_worker_loses_what_it_has_not_started(mode):
     publishes = [step for key in "abcd" for step in publish(jobs(key, 2))]

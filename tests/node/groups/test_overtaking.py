@@ -308,6 +308,17 @@ async def test_quick_workers_get_each_event_once(node, db, sent):
         assert sum(sent) == 2000
 
 
+def test_an_ack_makes_no_room_while_a_surplus_is_on_its_way_back():
+    slots = Slots(4)
+    slots.enforce(is_enforced=True)
+    slots.add(4)
+    slots.begin_delivery(4, 0, is_idle=True)
+    slots.add(4)
+    slots.distrust()
+    slots.end(1, 100)
+    assert slots.room(100, is_idle=False) == 0
+
+
 def test_the_share_of_a_worker_that_runs_dry_grows_in_few_round_trips():
     slots = Slots(1)
     for round_trip in range(5):

@@ -153,6 +153,7 @@ class Buffers:
         """Take back what exceeds enforced slots. A member that is still quick is checked again."""
         for member, slots, counted in list(self._counts.values()):
             if slots.has_surplus(self._host.clock.monotonic_ms()):
+                slots.distrust()
                 member.take_back(self._host.partition, counted, Need.BUFFER)
             elif slots.may_have_surplus:
                 self._host.agenda.after(_SURPLUS_MS, self._review_surplus)

@@ -155,6 +155,14 @@ class Slots:
         is_quick = self._recently_ended(now_ms) and self.held <= 2 * self._limit(now_ms)
         return self.may_have_surplus and not is_quick
 
+    def distrust(self) -> None:
+        """Assume only the declared slots, because the member is being asked for its surplus.
+
+        Otherwise an ack that crosses the request would make room for an event, which would start
+        before the returned events of its key.
+        """
+        self._count = self.least
+
     def begin_delivery(self, count: int, now_ms: float, *, is_idle: bool) -> None:
         """Note a delivery. A member that is idle at its limit has more slots than we assumed."""
         if self.state is DECLARED:
