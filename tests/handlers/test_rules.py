@@ -274,6 +274,16 @@ def test_at_most_half_of_the_workers_run_a_job_alone(workers, is_broken):
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("waiting", "is_broken"), [(1, False), (2, True)])
+def test_one_worker_may_wait_for_an_isolated_job_that_moves_to_an_empty_one(waiting, is_broken):
+    short = [(Job(f"s.{5 + n}", "s", 6), 4) for n in range(2)]
+    long = [(Job(f"l.{7 + n}", "l", 30), 3.5, 1 + n) for n in range(waiting)]
+    program, history = _killed_twice([A], [*long, *short, (A, 10), (B, 10.2)], 1 + waiting)
+    for job, start_s, *_ in [*short, *long]:
+        history.publishes[job].due_s = start_s
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(("flood", "is_broken"), [(9, False), (13, True)])
 def test_each_key_ahead_of_a_new_one_excuses_one_turn_of_a_flood(flood, is_broken):
     ahead = [(Job(f"k{n}.{50 + n}", f"k{n}", 0), 0.6 + n * 0.2) for n in range(3)]

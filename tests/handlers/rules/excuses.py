@@ -229,6 +229,7 @@ def free_periods(view, life):
         else []
     )
     holes += [_in_vain(view)[life]] if life in _in_vain(view) else []
+    holes += _passed_on(view)[life]
     for timeout_s, answers in _timeouts(view):
         until_s = answers[_ANSWERS].end_s if len(answers) > _ANSWERS else inf
         holes += [(max(a, timeout_s), b) for a, b in running if timeout_s < b and a < until_s]
@@ -299,6 +300,27 @@ def _in_vain(view):
             most = max(1, *(view.members(at_s) // 2 for at_s in (begin_s, life.left_s)))
             if begin_s < life.left_s and others < min(len(isolated), most):
                 periods[life] = begin_s, life.left_s
+    return periods
+
+
+@lru_cache(maxsize=1)
+def _passed_on(view):
+    """Return when each worker waited to run a job alone, until another was empty and ran it.
+
+    Each job excuses one worker, and only while the one that ran it was still starting others.
+    """
+    periods = defaultdict(list)
+    for call in view.calls:
+        if len(crashes := _crashes(view, call)) < 2:
+            continue
+        earlier = [one for one in view.calls if one.start_s < call.start_s]
+        last_s = {one.life: one.start_s for one in earlier}
+        busy = [one.life for one in earlier if call.start_s < min(one.end_s, one.life.left_s)]
+        life = min(busy, key=last_s.get, default=call.life)
+        if last_s.get(life, inf) < last_s.get(call.life, -inf):
+            own = [one for one in earlier if one.life is life]
+            begin_s = max(last_s[life], _may_drain_s(own, crashes[-1].life.left_s))
+            periods[life].append((min(begin_s, call.start_s), call.start_s))
     return periods
 
 
