@@ -182,6 +182,46 @@ async def test_a_cleanup_is_cut_short_after_three_seconds(scene, how, caplog):
     )
 
 
+@pytest.mark.parametrize("how", ENDINGS)
+@on_asyncio
+async def test_a_long_shielded_cleanup_is_not_reported_as_cut_short(scene, how, caplog):
+    is_clean = asyncio.Event()
+
+    async def handle(event):
+        if event.attempt > 1:
+            return
+        try:
+            await scene.wait()
+        finally:
+            with anyio.CancelScope(shield=True):
+                await rounds()
+                scene.skip(4)
+                await rounds()
+            is_clean.set()
+
+    async with scene.handling(handle):
+        await scene.end(how)
+        await is_clean.wait()
+    assert "cut short" not in caplog.text
+
+
+@on_asyncio
+async def test_a_timeout_is_a_failure_also_if_a_shutdown_meets_its_cleanup(scene):
+    async def handle():
+        try:
+            await scene.wait()
+        finally:
+            scene.worker.stop()
+            await rounds()
+
+    async with scene.handling(handle):
+        await scene.end("timeout")
+        await scene.run
+    assert await scene.outcomes(1) == ["timeout"]
+    [failure] = (await scene.db.story(scene.topic, "e0")).of("g").failures
+    assert "TimeoutError" in failure.reason
+
+
 @pytest.mark.parametrize("has_middleware", [False, True])
 @pytest.mark.parametrize("how", ENDINGS)
 @on_asyncio

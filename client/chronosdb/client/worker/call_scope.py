@@ -41,11 +41,8 @@ class CallScope:
         self._is_lingering = False
         #: Whether such a wait has ended without a cancellation.
         self._has_lingered = False
-
-    @property
-    def is_cut_short(self) -> bool:
-        """Whether the call has used up its time to unwind."""
-        return self.inner.cancel_called
+        #: Whether a wait was cancelled because the call had used up its time to unwind.
+        self.is_cut_short = False
 
     async def run(self, task: asyncio.Task[Any], call: Awaitable[object]) -> object:
         """Await a call in the current task, which is `task`.
@@ -92,7 +89,9 @@ class CallScope:
 
     def _step(self, resume: Callable[[Any], object], value: object) -> object:
         """Run the call up to its next wait, and cancel that wait if a cancellation is due."""
-        if self._is_lingering and not isinstance(value, asyncio.CancelledError):
+        if isinstance(value, asyncio.CancelledError):
+            self.is_cut_short = self.inner.cancel_called
+        elif self._is_lingering:
             self._has_lingered = True
         try:
             request = resume(value)

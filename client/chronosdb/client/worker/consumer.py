@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
@@ -28,6 +29,8 @@ log: Final = logging.getLogger("chronosdb.worker")
 
 #: How often `Consumer._keep_lease` renews the lease of a call that runs on after its timeout.
 _RENEWAL_S: Final = 10.0
+#: How long a shutdown waits for the nack of a call that had timed out.
+_LAST_NACK_S: Final = 0.5
 
 
 class WorkerStuck(RuntimeError):
@@ -157,6 +160,7 @@ class Consumer:
         """
         event = None
         error = None
+        outcome: Outcome | None = None
         started_s = 0.0
         try:
             with slot.scope:
@@ -185,16 +189,29 @@ class Consumer:
                 await self._keep_lease(event, slot.thread)
             if timed_out or error is not None:
                 await run_in(context, self._fail(event, error or slot.error()))
+        except asyncio.CancelledError:
+            # A shutdown during the cleanup after a timeout does not undo that failure.
+            if event is not None and slot.is_overdue and outcome is None and not event.settled:
+                context.run(self._report, event, started_s, "timeout")
+                with anyio.move_on_after(_LAST_NACK_S, shield=True):
+                    await run_in(context, self._fail(event, slot.error()))
+            raise
         finally:
-            if event is not None and slot.is_cut_short:
-                log.warning(
-                    "%s: event %r was cancelled, and its cleanup was cut short after %g s",
-                    self._handler.name,
-                    event.message_id,
-                    UNWIND_S,
-                )
-            if event is not None and not event.settled:
-                event.release()
+            self._let_go(event, slot)
+
+    def _let_go(self, event: Delivery | None, slot: Slot) -> None:
+        """Release a slot's last event unless it is settled, and warn of an unfinished cleanup."""
+        if event is None:
+            return
+        if slot.is_cut_short:
+            log.warning(
+                "%s: event %r was cancelled, and its cleanup was cut short after %g s",
+                self._handler.name,
+                event.message_id,
+                UNWIND_S,
+            )
+        if not event.settled:
+            event.release()
 
     async def enforce_timeouts(self) -> None:
         """Interrupt each call that passes its deadline. Runs until cancelled.

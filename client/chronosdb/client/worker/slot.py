@@ -62,6 +62,8 @@ class Slot:
         #: `expired`: the call is over its deadline, or stopped. `timed_out`: the handler was interrupted or
         #: refused for that reason, inside async middleware.
         self.expired = self.timed_out = False
+        #: Whether the call's timeout came before any stop or shutdown.
+        self.is_overdue = False
         self._trace: TracebackType | None = None
         #: The exception of the latest call.
         self.failure: BaseException | None = None
@@ -92,7 +94,7 @@ class Slot:
 
     def expire(self, now_s: float) -> None:
         """Interrupt the running call, which has exceeded its timeout."""
-        self.expired = True
+        self.expired = self.is_overdue = True
         if self.thread is not None:
             self.thread.timed_out = True
             self._trace = self.thread.traceback() if self.thread.busy else None

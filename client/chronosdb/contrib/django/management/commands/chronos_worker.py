@@ -77,7 +77,8 @@ class Command(BaseCommand):
         add(
             "--async-cancel",
             action="store_true",
-            help="Cancel an async task that is stopped, or exceeds --grace or --timeout.",
+            help="Cancel an async task that exceeds --grace or --timeout, or that is stopped and"
+            " has not called current_event().",
         )
         add("--no-relay", action="store_true", help="Leave the outbox to other processes.")
 
