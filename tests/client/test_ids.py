@@ -37,3 +37,21 @@ def test_an_id_begins_with_the_time() -> None:
 def test_clients_generate_different_ids_in_the_same_millisecond() -> None:
     ids = {IdGenerator(Seams(now_ms=lambda: 5)).take(1)[0] for _ in range(100)}
     assert len(ids) == 100
+
+
+def test_calls_that_overlap_get_different_ids() -> None:
+    randoms = iter([9, 1, 2])
+    seams = Seams(now_ms=lambda: 5, random_bytes=lambda size: next(randoms).to_bytes(size))
+    ids = IdGenerator(seams)
+    taken = ids.take(1)
+
+    class Interrupted(int):
+        """A count that lets another call run between the choice of an id and its storing."""
+
+        def __radd__(self, first: int) -> int:
+            if len(taken) == 1:
+                taken.extend(ids.take(1))
+            return first + int(self)
+
+    taken += ids.take(Interrupted(1))
+    assert len(set(taken)) == 3

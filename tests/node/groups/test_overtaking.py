@@ -434,6 +434,7 @@ def test_a_quick_workers_buffer_is_refilled_in_large_frames():
     assert slots.room(0, is_idle=False) == 104
 
 
+@pytest.mark.usefixtures("any_workers")
 async def test_a_waiting_pull_gets_the_events_of_a_busy_worker(node, db):
     async with fleet_of(node) as fleet:
         await fleet.add()
