@@ -19,13 +19,7 @@ class Row(NamedTuple):
 
 
 ROWS: Final = (
-    Row("Store an event of a batch", "secure", "plaintext"),
-    Row(
-        "The same, measured again by another benchmark",
-        "replication",
-        "standalone node",
-        "nodes CPU µs/event",
-    ),
+    Row("Store an event of a batch", "replication", "standalone node", "nodes CPU µs/event"),
     Row("The same with a key, up to 10 M pending", "keys", "10,000,000 pending", "publish µs"),
     Row(
         "Store an event of a batch on three replicas: all three nodes together",
