@@ -409,10 +409,11 @@ class PullProcess(InProcess):
         path = f"/topics/{self._world.program.topic}/groups/{self.life.group.name}/{verb}"
         while True:
             turn = self._turn
-            with trio.move_on_after(within_s), suppress(OSError):
+            with trio.move_on_after(within_s) as scope, suppress(OSError):
                 await trio.sleep(self._world.program.latency_s)
                 response = await stage.machines[turn % len(stage.machines)].post(path, fields)
-                if response.status_code < 500:
+                # After a freeze, a response can be read past its deadline, and its leases be over.
+                if response.status_code < 500 and trio.current_time() < scope.deadline:
                     assert response.status_code in {200, 204, 409}, response.text
                     return response.json() if response.content else {}
             self._turn = turn + 1
