@@ -103,6 +103,14 @@ def test_a_frozen_worker_loses_what_it_has_not_started(mode):
 
 
 @pytest.mark.long
+def test_a_frozen_worker_that_never_had_an_event_loses_its_ordered_partitions():
+    """A new leader sends it nothing before it has reported its leases, so no lease reveals it."""
+    publishes = [step for key in "abcd" for step in publish(jobs(key, 2))]
+    steps = [("freeze_consumer", 1, 70), ("wait", 1), ("split", 2), ("reach", "split", "end")]
+    check("ordered", [*steps, *publishes], [WORKER] * 2)
+
+
+@pytest.mark.long
 def test_a_call_that_blocks_its_process_keeps_only_its_own_event():
     check("shared", [*publish(jobs("a", 1, 15, "block") + jobs("b", 9, 0.03))], [WORKER] * 2)
 

@@ -85,7 +85,7 @@ class BaseSession:
     def stall_limits(self) -> tuple[float, float] | None:
         """Return the longest permitted stall and the shortest ack timeout, in seconds.
 
-        Only subscriptions that may stall and have received events count.
+        Only subscriptions that may stall count, once they have received events or own a partition.
         """
         members = [
             one for one in self._subscriptions.values() if one.stall_ms and one.ack_timeout_ms

@@ -391,6 +391,8 @@ class Group:
             self._leave_pool()
         self.pool = pool
         self.owner = pool.sole if self.rules.is_ordered else None
+        if self.owner is not None:  # If it falls silent, it holds up the partition without a lease.
+            self.owner.begin_lease(self.queue.policy.ack_timeout_ms)
         self.joined = joined
         if self.buffers is not None:
             self.buffers.set_pool(pool)
