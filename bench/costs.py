@@ -20,7 +20,6 @@ class Row(NamedTuple):
 
 ROWS: Final = (
     Row("Store an event of a batch", "replication", "standalone node", "nodes CPU µs/event"),
-    Row("The same with a key, up to 10 M pending", "keys", "10,000,000 pending", "publish µs"),
     Row(
         "Store an event of a batch on three replicas: all three nodes together",
         "replication",
