@@ -68,9 +68,9 @@ class Producers:
         """Send a batch as through a load balancer, which tries each machine once."""
         machines = self._world.stage.machines
         problem = "no machine answers"
-        for _ in list(machines):
-            self._turn += 1
-            machine = machines[self._turn % len(machines)]
+        self._turn += 1
+        first = self._turn % len(machines)
+        for machine in machines[first:] + machines[:first]:
             try:
                 with trio.fail_after(12):
                     response = await machine.post(f"/topics/{topic}/batch", {"events": rows})
