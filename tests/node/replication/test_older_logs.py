@@ -37,6 +37,7 @@ class _Member(Member):
 
     def __init__(self) -> None:
         self.positions: list[int] = []
+        self.handed_over = {}
 
     def take_back(self, partition: int, held: int, need: object) -> None:
         raise AssertionError(f"asked to release {need} of {held} events of partition {partition}")

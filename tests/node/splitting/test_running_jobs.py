@@ -5,10 +5,12 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import Conflict, LeaseLost
+from chronosdb.client import Conflict, LeaseLost, Worker
+from chronosdb.client.consuming.runs import encode_runs
 from chronosdb.node.broker.standalone_partitions import StandalonePartitions
-from chronosdb.wire.messages import Subscribe
+from chronosdb.wire.messages import Release, Starting, Subscribe
 from tests.node.backup.support import drain, source
+from tests.node.groups.support import freezable
 from tests.node.splitting.support import KEYS, home
 from tests.support.fleet import fleet_of
 from tests.support.http_api import Api, ids
@@ -399,6 +401,59 @@ async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
             assert await received(events, LONG_S) == []
             await blocked.close()
             assert await received(events, 2) == [("job", 1)]
+
+
+def worker_that_hangs_in(*names):
+    worker = Worker()
+
+    @worker.handler("t", group="g", mode="shared", concurrency=4)
+    async def handle(event):
+        if event.message_id in names:
+            await trio.sleep_forever()
+
+    return lambda db: worker.run(db, signals=False)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", [STAYS, MOVES], ids=["stays", "moves"])
+async def test_a_frozen_worker_keeps_its_job_and_loses_what_it_has_not_started(clock, key):
+    async with (
+        standalone(clock, ack_timeout_ms=4000) as (node, db),
+        freezable(node, worker_that_hangs_in("running")) as process,
+    ):
+        await publish(db, "running", key)
+        await trio.sleep(0.1)
+        process.stop()
+        await publish(db, "buffered", key)
+        await trio.sleep(0.1)
+        await split(db)
+        async with join(db, "shared") as events:
+            assert await received(events, 20) == [("buffered", 1)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", [STAYS, MOVES], ids=["stays", "moves"])
+async def test_a_frozen_worker_keeps_a_job_that_another_frozen_one_had_handed_back(clock, key):
+    async with standalone(clock, ack_timeout_ms=4000) as (node, db):
+        first, second = await node.connect(), await node.connect()
+        await subscribe_as_a_worker(first, "first")
+        for name in "running", "handed back":
+            await publish(db, name, key)
+            await first.next_event()
+        await first.post(Starting(1, 0, 1))
+        await first.call(Release, 1, 0, encode_runs([(1, 2)]), 1, "unstarted")
+        await subscribe_as_a_worker(second, "second")
+        await second.next_event()
+        await second.post(Starting(1, 0, 1))
+        await split(db)
+        async with join(db, "shared") as events:
+            assert await received(events, 20) == []
+
+
+async def subscribe_as_a_worker(client, member):
+    options = {"cooperative": True, "resumes": True, "holds_nothing": True, "stall_ms": 600_000}
+    request = Subscribe(0, 1, "t", "g", "shared", "earliest", 2, member, slots=2, **options)
+    await client.call(request.numbered)
 
 
 @pytest.mark.long

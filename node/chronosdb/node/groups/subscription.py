@@ -111,6 +111,7 @@ class Subscription(Member):
         self._is_taking_back = False
         #: When the client was last heard, if it has been found to be silent since.
         self.silent_since_s: float | None = None
+        self.handed_over = {}
         self._monotonic_ms = monotonic_ms
         self._send = send
         self._has_capacity = has_capacity
@@ -224,9 +225,15 @@ class Subscription(Member):
             self.slots.classify(is_worker=is_like_worker)
             self.wake()
 
+    @override
     def requeue_unannounced(self) -> None:
-        """Return to the group the events that a silent client has not announced to start."""
-        if self._unstarted is None or not (leases := list(self._unstarted.leases())):
+        if self._unstarted is None or self.silent_since_s is None or self.gone:
+            return
+        leases: list[tuple[Group, Run, int]] = []
+        for group, run, attempt in self._unstarted.unannounced():
+            group.grace.resume_handed_over(self, run, attempt)
+            leases += ((group, held, attempt) for held in group.buffered(self.id, run, attempt))
+        if not leases:
             return
         # The client may still release these events, which must not hit a new lease on them.
         self._is_taking_back = True

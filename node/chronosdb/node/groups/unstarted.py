@@ -73,13 +73,12 @@ class Unstarted:
         while self._frames and self._frames[0].stop <= started:
             self._frames.popleft()
 
-    def leases(self) -> Iterator[tuple[Group, Run, int]]:
-        """Yield the group, range and attempt of each buffered lease that is not announced."""
+    def unannounced(self) -> Iterator[tuple[Group, Run, int]]:
+        """Yield the group, range and attempt of the unannounced events. Some were handed back."""
         groups = self._groups()
         for frame in self._frames:
             group = groups.get(frame.partition)
             if group is None or group.generation != frame.generation:
                 continue
             for run, attempt in frame.runs(self.announced):
-                for buffered in group.buffered(self._member_id, run, attempt):
-                    yield group, buffered, attempt
+                yield group, run, attempt

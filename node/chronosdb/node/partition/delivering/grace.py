@@ -257,6 +257,15 @@ class Grace:
         self._group.resumed(member)
         self.review()
 
+    def resume_handed_over(self, member: Member, run: Run, attempt: int) -> None:
+        """Restore the leases on events that a silent member has not started, and cannot report.
+
+        This node knows them only if it has handed the partition over to itself, as in a split.
+        """
+        held = member.handed_over.get(self._host.partition)
+        if held and member.entry in self._awaited:
+            self.resume(member, held.remove(*run), attempt, stage=Stage.BUFFERED)
+
     def review(self) -> None:
         """Stop withholding once no member is awaited, or every event is accounted for."""
         if not self._awaited and not self._is_closed and self._group.borrowed:
@@ -331,9 +340,12 @@ class Grace:
         if PULLERS in holders:
             pulled = self._queue.withheld.copy()
             pulled_until_ms = now.to_wall(self._until_ms)
+        held: defaultdict[int, RunSet] = defaultdict(RunSet)
         for start, stop, lease in pieces:
             if (member := self._members.get(lease.member)) is not None:
                 holders.add(member.entry)
+                held[member.id].add(start, stop)
+                member.handed_over[self._host.partition] = held[member.id]
                 if member.entry == PULLERS:
                     pulled.add(start, stop)
                     pulled_until_ms = max(pulled_until_ms, now.to_wall(lease.deadline_ms))
@@ -399,6 +411,7 @@ class Grace:
         if report.more:
             return
         self._answered[member.id] = True
+        member.handed_over.pop(self._host.partition, None)
         if (absence := self._absent.pop(member.entry, None)) is not None:
             for connection in absence.connections:
                 self._release(connection, orderly=True)
@@ -422,15 +435,15 @@ class Grace:
             if entry not in self._awaited:
                 self._roster.remove(entry)
 
-    def _stalled(self) -> set[int]:
-        """Return the entries for which a split waits beyond the grace period.
+    def _stalled(self) -> list[Member]:
+        """Return the members for which a split waits beyond the grace period.
 
-        Their members are connected and have not answered, as under a call that holds the GIL. The
+        They are connected and have not answered, as under a call that holds the GIL. The
         connection's own limit on silence ends the wait.
         """
         if not (self._group.borrowed or self._group.saved.lent):
-            return set()
-        return {self._members[one].entry for one, has in self._answered.items() if not has}
+            return []
+        return [self._members[one] for one, has in self._answered.items() if not has]
 
     def _check_deadlines(self) -> None:
         """End the absences and the grace period whose time is up, and schedule the next check."""
@@ -446,7 +459,10 @@ class Grace:
             self._host.agenda.soon(self._check_deadlines)
             return
         if self._until_ms <= now_ms:
-            overdue_entries = self._awaited - self._stalled()
+            stalled = self._stalled()
+            for member in stalled:
+                member.requeue_unannounced()  # It may have fallen silent while the log was sealed.
+            overdue_entries = self._awaited - {member.entry for member in stalled}
             self._awaited -= overdue_entries
             for entry in sorted(overdue_entries):
                 self._remove_if_unused(entry)

@@ -594,7 +594,7 @@ class Group:
         """Return the parts of `run` that a member holds for this attempt and has not started."""
         return [
             (start, stop)
-            for start, stop, lease in self.queue.leases(*run)
+            for start, stop, lease in self.leases.leases(*run)
             if lease[:2] == (member_id, attempt) and lease.stage is Stage.BUFFERED
         ]
 

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
-from chronosdb.sched import GroupQueue, Stage
+from chronosdb.sched import GroupQueue, RunSet, Stage
 from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
@@ -78,6 +78,8 @@ class Member(Protocol):
     isolated: tuple[tuple[GroupQueue, int], ...] = ()
     #: Whether other events may wait in its buffer beside those.
     is_crowded: bool = False
+    #: By partition: the events that it held at this node's last handover, until it reports them.
+    handed_over: dict[int, RunSet]
 
     def isolated_stages(self) -> list[Stage]:
         """Return the stage of each isolated event that the member still holds."""
@@ -134,6 +136,9 @@ class Member(Protocol):
     def stop(self, partition: int, generation: int, runs: Sequence[Run]) -> None:
         """Tell the handlers of some of the member's events to stop, if they can be told."""
         ...
+
+    def requeue_unannounced(self) -> None:
+        """If the member is silent, requeue the events that it has not announced to start."""
 
     def has_started(self, sent: int) -> bool:  # noqa: ARG002
         """Tell whether the member is known to have started the first `sent` events that it got."""
