@@ -8,8 +8,10 @@ from functools import partial
 from itertools import count
 
 import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
-from chronosdb.client import Worker, connect
+from chronosdb.client import Event, Worker, connect
 from tests.contrib import handler_bodies as bodies
 from tests.contrib.celery_brokers import redis_server
 
@@ -175,3 +177,29 @@ def test_a_handler_leaves_what_a_plain_task_leaves(server, request, body, loop):
     with asyncio.Runner(loop_factory=pytest.importorskip(loop).new_event_loop) as runner:
         rows = runner.run(table())
     assert rows == {ending: [(row[0][0], True)] * 3 for ending, row in rows.items()}
+
+
+@pytest.mark.long
+def test_a_session_that_is_scoped_by_task_needs_no_removal(server, postgresql):
+    """A program of 0.7.0 could leave out `remove()`, and still needed only one connection."""
+    url = postgresql.replace("postgresql:", "postgresql+asyncpg:")
+    engine = create_async_engine(url, pool_size=1, max_overflow=0, pool_timeout=1)
+    session = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    worker = Worker()
+    reports = []
+
+    @worker.handler("scoped", group="g")
+    async def handle():
+        await session.execute(text("SELECT 1"))
+        if len(reports) == 2:
+            await session.close()
+
+    async def main():
+        async with connect(server, timeout=60) as db:
+            await db.create_topic("scoped")
+            await db.publish_many("scoped", [Event(payload=b"")] * 3)
+            await worker.run(db, signals=False, max_events=3, on_call=reports.append)
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert [report.outcome for report in reports] == ["ok"] * 3

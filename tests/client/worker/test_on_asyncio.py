@@ -19,7 +19,6 @@ import pytest
 from bench.node_process import NodeProcess
 from chronosdb.client import Event, Worker, connect
 from chronosdb.client.runtime.background import background_tasks
-from chronosdb.client.worker import asyncio_slot
 
 #: The grace period of 0 stands for the end of any.
 ENDINGS = ["stop", "timeout", "grace"]
@@ -44,10 +43,10 @@ class SkippingLoop(asyncio.SelectorEventLoop):
 class Scene:
     """A topic with a worker."""
 
-    def __init__(self, db):
+    def __init__(self, db, task_per_call):
         self.db = db
         self.topic = f"t{next(_numbers)}"
-        self.worker = Worker(grace=0)
+        self.worker = Worker(grace=0, task_per_call=task_per_call)
         self.reports = asyncio.Queue()
         #: A handler sets this once it is where the test wants to end it.
         self.ready = asyncio.Event()
@@ -96,12 +95,14 @@ def server(tmp_path_factory):
         yield node.address
 
 
-@pytest.fixture(params=["adopted", pytest.param("entered", marks=pytest.mark.long)])
-def scene(request, server, monkeypatch):
-    """The node's address. `on_asyncio` replaces it with a `Scene`."""
-    if request.param == "entered":
-        monkeypatch.setattr(asyncio_slot, "Adopter", lambda scope: scope.no_such_name)
-    return server
+@pytest.fixture(params=["lasting task", pytest.param("task per call", marks=pytest.mark.long)])
+def scene(request, server):
+    """The node's address, and `task_per_call`. `on_asyncio` replaces them with a `Scene`."""
+    return server, request.param == "task per call"
+
+
+with_lasting_task = pytest.mark.parametrize("scene", ["lasting task"], indirect=True)
+with_task_per_call = pytest.mark.parametrize("scene", ["task per call"], indirect=True)
 
 
 async def _read_the_clock():
@@ -114,11 +115,11 @@ def on_asyncio(test):
     async def main(scene, **arguments):
         async with (
             asyncio.timeout(60),
-            connect(scene, timeout=60) as db,
+            connect(scene[0], timeout=60) as db,
             background_tasks() as tasks,
         ):
             tasks.start_soon(_read_the_clock)
-            await test(Scene(db), **arguments)
+            await test(Scene(db, scene[1]), **arguments)
 
     def run(**arguments):
         with asyncio.Runner(loop_factory=SkippingLoop) as runner:
@@ -130,13 +131,6 @@ def on_asyncio(test):
 async def rounds(number=20):
     for _ in range(number):
         await asyncio.sleep(0)
-
-
-def test_this_version_of_anyio_lets_a_scope_adopt_tasks():
-    async def main():
-        return asyncio_slot.Adopter(anyio.CancelScope())
-
-    assert asyncio.run(main())
 
 
 @pytest.mark.long
@@ -385,7 +379,7 @@ async def test_a_second_cause_does_not_interrupt_the_cleanup(scene, order, has_m
         assert await requests.get() == 1
 
 
-@pytest.mark.parametrize("when", ["at once", "while it waits", "after it has returned"])
+@pytest.mark.parametrize("when", ["at once", "while it waits"])
 @on_asyncio
 async def test_cancelling_the_task_of_a_call_affects_no_other(scene, when):
     tasks = []
@@ -398,15 +392,85 @@ async def test_cancelling_the_task_of_a_call_affects_no_other(scene, when):
         elif when == "at once":
             task.cancel()
             await asyncio.sleep(3600)
-        elif when == "while it waits":
+        else:
             asyncio.get_running_loop().call_soon(task.cancel)
             await asyncio.sleep(3600)
 
     async with scene.handling(handle, events=2):
-        has_failed = when != "after it has returned"
-        expected = ["error", "ok", "ok"] if has_failed else ["ok", "ok"]
-        assert await scene.outcomes(len(expected)) == expected
+        assert await scene.outcomes(3) == ["error", "ok", "ok"]
+        assert tasks[0].done()
         assert not scene.run.done()
+
+
+@with_task_per_call
+@on_asyncio
+async def test_cancelling_the_task_of_a_finished_call_does_nothing(scene):
+    tasks = []
+
+    async def handle():
+        tasks.append(asyncio.current_task())
+        if len(tasks) > 1:
+            tasks[0].cancel()
+            await rounds()
+
+    async with scene.handling(handle, events=2):
+        assert await scene.outcomes(2) == ["ok", "ok"]
+
+
+@pytest.mark.parametrize("which", range(3))
+@pytest.mark.parametrize("limit", [None, 3])
+@with_lasting_task
+@on_asyncio
+async def test_a_task_that_is_cancelled_between_calls_is_replaced(scene, limit, which):
+    scene.worker = Worker(grace=0, concurrency=limit)
+    all_run = asyncio.Barrier(3)
+    tasks = []
+
+    async def handle():
+        await all_run.wait()
+        tasks.append(asyncio.current_task())
+
+    async with scene.handling(handle, events=3, concurrency=3):
+        assert await scene.outcomes(3) == ["ok"] * 3
+        tasks[which].cancel()
+        await asyncio.wait([tasks[which]])
+        await scene.db.publish_many(scene.topic, [Event(payload=b"")] * 3)
+        assert await scene.outcomes(3) == ["ok"] * 3
+
+
+@on_asyncio
+async def test_a_cancellation_that_a_call_leaves_pending_reaches_no_other(scene):
+    calls = count()
+
+    async def handle():
+        if next(calls) % 2:
+            await asyncio.sleep(0)
+        else:
+            asyncio.current_task().cancel()
+
+    # With so many events, a call can follow another in the same round of the event loop.
+    async with scene.handling(handle, events=100):
+        assert await scene.outcomes(100) == ["ok"] * 100
+
+
+@pytest.mark.parametrize("how", ["stop", "timeout"])
+@with_lasting_task
+@on_asyncio
+async def test_calls_share_their_task_as_in_earlier_releases(scene, how):
+    """State that is kept by the task, as in `async_scoped_session`, would otherwise pile up."""
+    tasks = []
+
+    async def handle():
+        tasks.append(asyncio.current_task())
+        if len(tasks) == 1:
+            await scene.wait()
+        if len(tasks) == 2:
+            raise ValueError
+
+    async with scene.handling(handle, events=3):
+        await scene.end(how)
+        await scene.outcomes(4)
+    assert len(set(tasks)) == 1
 
 
 @on_asyncio
@@ -438,30 +502,43 @@ async def test_calls_can_begin_by_awaiting_the_same_future(scene):
         assert await scene.outcomes(4) == ["ok"] * 4
 
 
+@on_asyncio
+async def test_a_failed_task_group_does_not_leave_the_next_call_cancelling(scene):
+    found = []
+
+    async def fail():
+        raise ValueError
+
+    async def handle():
+        found.append(asyncio.current_task().cancelling())
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(fail())
+
+    async with scene.handling(handle, events=3):
+        assert await scene.outcomes(3) == ["ok"] * 3
+    assert found == [0] * 3
+
+
 @pytest.mark.parametrize("waits", [False, True])
+@with_task_per_call
 @on_asyncio
 async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, waits):
     tenant = ContextVar("tenant", default=None)
     found = []
     finished = asyncio.Queue()
 
-    async def fail():
-        raise ValueError
-
     async def handle():
         task = asyncio.current_task()
-        found.append((task.get_name() == "export", task.cancelling(), tenant.get()))
+        found.append((task.get_name() == "export", tenant.get()))
         task.set_name("export")
         task.add_done_callback(finished.put_nowait)
         tenant.set("acme")
-        if waits:
-            with suppress(ExceptionGroup):
-                async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(fail())
+        await rounds(waits)
 
     async with scene.handling(handle, events=3):
         assert await scene.outcomes(3) == ["ok"] * 3
-        assert found == [(False, 0, None)] * 3
+        assert found == [(False, None)] * 3
         assert len({await finished.get() for _ in range(3)}) == 3
 
 
@@ -482,13 +559,13 @@ async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stoppe
         await scene.ready.wait()
         [consumer] = scene.worker._supervisors[0]._consumers
         [slot] = consumer._running
-        slot._task.cancel()
+        slot._host.parent.cancel()
         with pytest.raises(RuntimeError, match="other code cancelled one of its tasks"):
             await scene.run
 
 
 @pytest.mark.long
-def test_a_call_cleans_up_when_asyncio_cancels_all_tasks(scene):
+def test_a_call_cleans_up_when_asyncio_cancels_all_tasks(server):
     requests = []
 
     async def work(ready):
@@ -500,7 +577,7 @@ def test_a_call_cleans_up_when_asyncio_cancels_all_tasks(scene):
                 await rounds()
                 requests.append(asyncio.current_task().cancelling())
 
-        async with connect(scene, timeout=60) as db:
+        async with connect(server, timeout=60) as db:
             await db.create_topic(topic := f"t{next(_numbers)}")
             await db.publish(topic, b"")
             (worker := Worker()).handler(topic, group="g")(handle)

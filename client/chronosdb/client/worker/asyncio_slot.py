@@ -1,11 +1,10 @@
-"""A slot whose calls behave like plain asyncio tasks (I37)."""
+"""A slot whose calls are cancelled like plain asyncio tasks, and the task that it runs in (I37)."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from contextvars import Context
 from typing import Any
 
@@ -14,20 +13,66 @@ from typing_extensions import override
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
-from chronosdb.client.runtime.adoption import Adopter
-from chronosdb.client.runtime.eager_tasks import start_task
+from chronosdb.client.runtime.contexts import start_in
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.worker.call_scope import CallScope
 from chronosdb.client.worker.handler import Handler, Middleware
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 
 
-class AsyncioSlot(Slot):
-    """Runs each call in a task of its own, and lets it clean up when it is cancelled.
+class SlotTask:
+    """Runs one slot after another in an asyncio task that is outside the worker's cancel scopes.
 
-    A handler can keep, name or cancel its task without reaching the worker or another call. The
-    slot's own task waits for the call, and passes its cancellation on through a `CallScope`.
+    The worker's cancellation therefore reaches a call only through its slot. If other code cancels
+    that task, a new one takes its place.
+
+    Otherwise the task lasts, because programs keep state by the current task, as SQLAlchemy's
+    `async_scoped_session` does. With `is_per_call`, it ends after each call.
     """
+
+    def __init__(self, *, is_per_call: bool) -> None:
+        self.is_per_call = is_per_call
+        #: The worker's task, which waits for this one.
+        self.parent = _current_task()
+        #: Whether the worker has been cancelled, so that no further call may start.
+        self.is_cancelled = False
+        #: Encloses the slots. It is cancelled only between calls.
+        self.scope = anyio.CancelScope()
+        self.slot: AsyncioSlot | None = None
+
+    async def run(self, serve: Callable[[], Awaitable[bool]]) -> None:
+        """Run `serve` in one task after another, until it returns False."""
+        while True:
+            self.scope = anyio.CancelScope()
+            task = asyncio.create_task(self._serve(serve))
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as cancellation:
+                # `asyncio.run` ends by cancelling all tasks. Unlike anyio, it gives no message.
+                self._cancel(has_reached_call=not cancellation.args and task.cancelling() > 0)
+                with anyio.CancelScope(shield=True):
+                    await asyncio.wait([task])
+                if not task.cancelled():
+                    task.result()
+                raise
+            if not task.cancelled() and not task.result():
+                return
+
+    async def _serve(self, serve: Callable[[], Awaitable[bool]]) -> bool:
+        with self.scope:
+            return await serve()
+        return False
+
+    def _cancel(self, *, has_reached_call: bool) -> None:
+        self.is_cancelled = True
+        if self.slot is None or self.slot.event is None:
+            self.scope.cancel()
+        else:
+            self.slot.shut_down(is_cancelled=has_reached_call)
+
+
+class AsyncioSlot(Slot):
+    """Cancels a call once, through a `CallScope`, so that it can clean up."""
 
     def __init__(
         self,
@@ -35,109 +80,97 @@ class AsyncioSlot(Slot):
         middleware: Sequence[Middleware],
         db: Client,
         new_bridge: Callable[[], Bridge],
+        host: SlotTask,
     ) -> None:
         super().__init__(handler, middleware, db, new_bridge)
+        self._host = host
+        host.slot = self
         self._task = _current_task()
-        self._loop = self._task.get_loop()
-        self._layers = self.invoke
-        #: The scope around each call, with its middleware.
-        self._call = CallScope()
-        self._adopter: Adopter | None = None
-        with suppress(AttributeError):
-            self._adopter = Adopter(self._call.inner)
-        self.invoke = self._invoke_adopted if self._adopter else self._invoke_entered
+        self._forget_cancellations()
+        self.ends_task = host.is_per_call and self.thread is None
+        #: The scope around the calls, with their middleware.
+        self._call = call = CallScope(self._task)
+        layers = self.invoke
+        self.invoke = lambda event: call.run(layers(event))
         #: The scopes around the handler itself, inside any async middleware.
         self._handler_scopes: set[CallScope] = set()
-        #: Done when a call ends. It wakes this task a round sooner than the call's task would.
-        self._ended: asyncio.Future[None] | None = None
+
+    @override
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        with self._call.outer, self._call.inner:
+            try:
+                yield
+            except asyncio.CancelledError:
+                if not self._call.cancel_called:
+                    raise
+                self.was_cancelled = True
+            finally:
+                self.is_cut_short |= self._call.is_cut_short
+        if self._host.is_cancelled:
+            self._host.scope.cancel()
+            if self.was_cancelled:
+                raise asyncio.CancelledError
 
     @override
     def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
-        task = start_task(self._task, call, context)
-        return None if task is None else self._wait_for(task)
+        if self._host.is_cancelled:
+            call.close()
+            return anyio.sleep_forever()  # Raises the cancellation.
+        rest = start_in(context, call)
+        return self._finish(rest) if rest or self._task.cancelling() else None
 
     @override
     def is_cancellation(self, error: BaseException) -> bool:
-        return isinstance(error, asyncio.CancelledError) and self._call.cancel_called
+        is_ours = self._call.cancel_called or self._host.parent.cancelling() > 0
+        return is_ours and isinstance(error, asyncio.CancelledError)
+
+    def shut_down(self, *, is_cancelled: bool) -> None:
+        """Cancel the running call, unless it `is_cancelled` already or has timed out."""
+        if self.expired:
+            if self._handler_scopes and not self._call.cancel_called:
+                self._call.insist_at(anyio.current_time() + UNWIND_S)
+        elif is_cancelled:
+            self._call.let_unwind()
+        else:
+            self._call.cancel()
+        self.expired = True
+
+    async def _finish(self, rest: Awaitable[None] | None) -> None:
+        """Await the rest of a call, and keep its requests to cancel the task from the next one."""
+        if rest:
+            await rest
+        if self._task.cancelling() and not self.expired:
+            # The code that has cancelled the call may be waiting for the end of its task.
+            self.ends_task |= isinstance(self.failure, asyncio.CancelledError)
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)  # A request may still be pending.
+            self._forget_cancellations()
+
+    def _forget_cancellations(self) -> None:
+        while self._task.uncancel():
+            pass
+
+    @override
+    def _cancel(self) -> None:
+        self._call.cancel()
 
     @override
     def _interrupt(self, now_s: float) -> None:
         """Cancel the handler. The time of its middleware begins once it has unwound."""
-        for scope in self._handler_scopes or (self.scope,):
+        for scope in self._handler_scopes or (self._call,):
             scope.cancel()
-
-    async def _invoke_adopted(self, event: Delivery) -> object:
-        """Make a call in the slot's scope, which `_unwind` enters only in order to cancel it."""
-        assert self._adopter is not None
-        self._adopter.add(task := _current_task(self._loop))
-        try:
-            return await self._call.run(task, self._layers(event))
-        finally:
-            self._adopter.remove(task)
-            self._note_end()
-
-    async def _invoke_entered(self, event: Delivery) -> object:
-        """Make a call in a scope of its own."""
-        self._call = CallScope()
-        try:
-            with self._call.outer, self._call.inner:
-                return await self._call.run(_current_task(), self._layers(event))
-            raise asyncio.CancelledError
-        finally:
-            self._note_end()
-
-    def _note_end(self) -> None:
-        if self._ended is not None and not self._ended.done():
-            self._ended.set_result(None)
-
-    async def _wait_for(self, task: asyncio.Task[None]) -> None:
-        """Wait for a call's task, also if this task is cancelled meanwhile."""
-        try:
-            if not task.done():
-                self._ended = self._loop.create_future()
-                await self._ended
-        except asyncio.CancelledError as cancellation:
-            # `asyncio.run` ends by cancelling all tasks. Unlike anyio, it gives no message.
-            await self._unwind(task, is_cancelled=not cancellation.args and task.cancelling() > 0)
-            # If the call has ended in another way, a cancel scope raises again later.
-            if task.cancelled() or anyio.current_effective_deadline() > -math.inf:
-                raise
-        finally:
-            # This also makes the task forget its cancellation, and with it the call's variables.
-            if task.done():
-                with suppress(asyncio.CancelledError):
-                    task.result()
-
-    async def _unwind(self, task: asyncio.Task[None], *, is_cancelled: bool) -> None:
-        """Cancel the call unless it `is_cancelled` already, and wait until it has ended."""
-        call = self._call
-        adopting = (call.outer, call.inner) if self._adopter else ()
-        with ExitStack() as scopes:
-            # The first shield protects the call from the worker's scopes, and the last one protects
-            # this task from the call's.
-            for scope in anyio.CancelScope(shield=True), *adopting, anyio.CancelScope(shield=True):
-                scopes.enter_context(scope)
-            if self.scope.deadline < math.inf or any(s.cancel_called for s in self._handler_scopes):
-                # A timeout has cancelled the handler already.
-                call.insist_at(min(self.scope.deadline, anyio.current_time() + UNWIND_S))
-            elif is_cancelled:
-                call.let_unwind()
-            else:
-                call.cancel()
-            self.expired = True
-            await asyncio.wait([task])
-        self.is_cut_short |= call.is_cut_short
 
     @override
     async def _limited(self, event: Delivery) -> object:
         if self.expired:
             return await self._refuse()
         task = _current_task()
-        scope = CallScope()
+        scope = CallScope(task)
         with scope.outer, scope.inner:
             self._handler_scopes.add(scope)
             try:
-                return await scope.run(task, self._direct(event))
+                return await scope.run(self._direct(event))
             except asyncio.CancelledError as cancellation:
                 if not scope.cancel_called:
                     raise
@@ -146,13 +179,13 @@ class AsyncioSlot(Slot):
                 self._handler_scopes.remove(scope)
                 if scope.cancel_called:
                     self.is_cut_short |= scope.is_cut_short
-                    self.scope.deadline = min(self.scope.deadline, anyio.current_time() + UNWIND_S)
+                    self._call.insist_at(anyio.current_time() + UNWIND_S)
         if task.cancelling() > scope.other_requests:
             raise asyncio.CancelledError
         return await self._refuse()
 
 
-def _current_task(loop: asyncio.AbstractEventLoop | None = None) -> asyncio.Task[Any]:
-    task = asyncio.current_task(loop)
+def _current_task() -> asyncio.Task[Any]:
+    task = asyncio.current_task()
     assert task is not None
     return task

@@ -23,17 +23,16 @@ class CallScope:
     2. The inner one then becomes a shield, which keeps the repetitions away.
     3. `UNWIND_S` later, the inner one is cancelled, and every `await` raises.
 
-    The call's task must be in `inner`, and `inner` in `outer`, by the time of `cancel`.
+    `task` must enter `outer`, then `inner`, and make its calls through `run`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, task: asyncio.Task[Any]) -> None:
         self.outer = anyio.CancelScope()
         self.inner = anyio.CancelScope()
         #: Whether `cancel` or `insist_at` was called.
         self.cancel_called = False
-        #: The call's task, once the call has had to wait.
-        self._task: asyncio.Task[Any] | None = None
-        #: The number of other requests to cancel that task, when ours reached it.
+        self._task = task
+        #: The number of other requests to cancel the task, when ours reached it.
         self.other_requests = 0
         #: Whether we have cancelled the task ourselves. anyio does not take that request back.
         self._owes_uncancel = False
@@ -44,8 +43,8 @@ class CallScope:
         #: Whether a wait was cancelled because the call had used up its time to unwind.
         self.is_cut_short = False
 
-    async def run(self, task: asyncio.Task[Any], call: Awaitable[object]) -> object:
-        """Await a call in the current task, which is `task`.
+    async def run(self, call: Awaitable[object]) -> object:
+        """Await a call.
 
         A call that catches its cancellation and returns at once has succeeded. If it waits in
         between, this raises CancelledError, as that wait would on trio. Otherwise its cleanup would
@@ -56,20 +55,18 @@ class CallScope:
             request = next(steps)
         except StopIteration as end:
             return end.value
-        self._task = task
         try:
             result = await drive(self._step, steps, request)
         finally:
-            self._task = None
             if self._owes_uncancel:
-                task.uncancel()
+                self._task.uncancel()
         if self._has_lingered:
             raise asyncio.CancelledError
         return result
 
     def cancel(self) -> None:
-        """Cancel the call once. If it is inside a shield, that happens when it has left it."""
-        if self._task is None or self.cancel_called:
+        """Cancel the running call once. If it is inside a shield, that happens when it has left it."""
+        if self.cancel_called:
             return
         self.cancel_called = True
         self.other_requests = self._task.cancelling()
@@ -102,7 +99,6 @@ class CallScope:
         if self.inner.shield:
             self._is_lingering = anyio.current_effective_deadline() <= self.inner.deadline
         elif self.outer.cancel_called and self._is_exposed():
-            assert self._task is not None
             self.other_requests = self._task.cancelling()
             self._owes_uncancel = self._task.cancel()
             self.let_unwind()

@@ -50,7 +50,6 @@ class Consumer:
         self,
         handler: Handler,
         db: Client,
-        new_slot: Callable[[], Slot],
         on_start: Callable[[], None] | None,
         on_call: Callable[[CallReport], None] | None,
         *,
@@ -60,7 +59,6 @@ class Consumer:
         self._margin_s = margin_s
         self._handler = handler
         self._db = db
-        self._new_slot = new_slot
         self._on_start = on_start
         self._on_call = on_call
         self._now = loop_clock()
@@ -89,8 +87,8 @@ class Consumer:
         self._lost = [thread for thread in self._lost if thread.busy]
         return len(self._lost)
 
-    async def serve(self, events: AsyncIterator[Delivery]) -> None:
-        """Handle one event at a time until the subscription is closed.
+    async def serve(self, events: AsyncIterator[Delivery], new_slot: Callable[[], Slot]) -> bool:
+        """Handle one event at a time, and return whether another task has to go on with that.
 
         A timeout ends the current slot, and a new one is made. A thread cannot be interrupted, so
         the old slot's thread is abandoned, or with `strict_concurrency` waited for.
@@ -100,7 +98,7 @@ class Consumer:
         """
         with suppress(StopAsyncIteration):
             while True:
-                with closing(self._new_slot()) as slot:
+                with closing(new_slot()) as slot:
                     await self._serve_until_timeout(events, slot)
                 if slot.thread is not None and self._handler.strict_concurrency:
                     await self._wait_for_overdue(slot.thread)
@@ -112,6 +110,9 @@ class Consumer:
                             f" timed out, and max_lost_threads is {self._handler.max_lost_threads}:"
                             " restart the process, and give the handler's requests timeouts"
                         )
+                if slot.ends_task:
+                    return True
+        return False
 
     async def _wait_for_overdue(self, thread: HandlerThread) -> None:
         """Wait for a call that timed out to return. Meanwhile it can make the worker `stuck`."""
@@ -153,7 +154,7 @@ class Consumer:
         return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
-        """Handle events in one slot, and return after a call was stopped or has exceeded its timeout.
+        """Handle events in one slot, until a call is stopped, times out or is its task's last.
 
         Raises StopAsyncIteration when the events end. If the task is cancelled, its unsettled event
         is released, which does not count as a failure.
@@ -163,7 +164,7 @@ class Consumer:
         outcome: Outcome | None = None
         started_s = 0.0
         try:
-            with slot.scope:
+            with slot.calling():
                 while True:
                     event = await anext(events)
                     # Give each call its own context, so that the context variables that it sets,
@@ -173,7 +174,7 @@ class Consumer:
                     if rest := slot.start(context, self._call(slot, event, started_s)):
                         await rest
                     error, slot.failure = slot.failure, None
-                    if slot.expired:
+                    if slot.expired or slot.ends_task:
                         break
                     if self._on_call is not None:
                         context.run(self._report, event, started_s, _outcome(event, error))
@@ -182,7 +183,7 @@ class Consumer:
                         error = None  # Its traceback keeps the variables of the call alive.
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
-            timed_out = not slot.is_stopped and (slot.timed_out or slot.scope.cancelled_caught)
+            timed_out = not slot.is_stopped and (slot.timed_out or slot.was_cancelled)
             outcome = "timeout" if timed_out else _outcome(event, error)
             context.run(self._report, event, started_s, outcome)
             if timed_out and self._handler.strict_concurrency and slot.thread is not None:

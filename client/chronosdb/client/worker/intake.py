@@ -20,8 +20,7 @@ class Intake:
 
     Only one task at a time waits for the subscription, and the others are *parked*, so an event
     does not wake every idle task. Unlike a fair lock, this lets a running task take the next event
-    without a task switch. The tasks must be cancelled together: a parked task that was cancelled
-    alone would not pass its turn on.
+    without a task switch.
     """
 
     def __init__(
@@ -32,7 +31,7 @@ class Intake:
         self._stopping = stopping
         self._next_s = -math.inf
         #: Invariant: while tasks are parked, another one is receiving or waking.
-        self._parked: list[anyio.Event] = []
+        self._parked: dict[anyio.Event, None] = {}
         self._receiving = self._waking = False
         #: The number of tasks that wait for an event, and how often any has asked for one.
         self.waiting = self.asked = 0
@@ -47,20 +46,34 @@ class Intake:
         self.waiting += 1
         self.asked += 1
         self.on_free()
-        while self._receiving:
-            self._parked.append(turn := anyio.Event())
-            await turn.wait()
-            self._waking = False
-        self._receiving = True
         try:
-            return await (anext(self._events) if self._rate is None else self._paced(self._rate))
+            while self._receiving:
+                await self._park()
+            self._receiving = True
+            try:
+                rate = self._rate
+                return await (anext(self._events) if rate is None else self._paced(rate))
+            finally:
+                self._receiving = False
         finally:
-            self._receiving = False
             self.waiting -= 1
             self.on_start()
-            if self._parked and not self._waking:
+            if self._parked and not (self._waking or self._receiving):
                 self._waking = True
-                self._parked.pop().set()
+                turn, _ = self._parked.popitem()
+                turn.set()
+
+    async def _park(self) -> None:
+        """Wait until another task wakes this one."""
+        turn = anyio.Event()
+        self._parked[turn] = None
+        try:
+            await turn.wait()
+        finally:
+            if turn.is_set():
+                self._waking = False
+            else:
+                del self._parked[turn]
 
     async def _paced(self, rate: float) -> Delivery:
         """Return the next event once `rate` allows another start. A stop ends the wait."""

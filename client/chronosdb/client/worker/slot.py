@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import Context
 from types import TracebackType
 from typing import Any, Final, NoReturn
@@ -33,7 +34,7 @@ class Slot:
     """Makes one call of a handler at a time, through its middleware.
 
     `invoke(event)` makes the call. `async def` middleware runs on the event loop, and `def`
-    middleware in the thread of a `def` handler. A timeout cancels `scope`, which cannot be used
+    middleware in the thread of a `def` handler. A timeout cancels `calling`, which cannot be used
     again, so the consumer then replaces the slot with a new one.
     """
 
@@ -55,7 +56,9 @@ class Slot:
         self.invoke = with_middleware(self._limited if on_loop else self._direct, handler, on_loop)
         #: One scope encloses all of the slot's calls, because a new scope for each would cost a
         #: third as much as an empty call.
-        self.scope = anyio.CancelScope()
+        self._scope = anyio.CancelScope()
+        #: Whether the cancellation of a call has ended `calling`.
+        self.was_cancelled = False
         #: The scopes around the handler itself, inside any async middleware. The middleware sees
         #: their cancellation as a TimeoutError.
         self._inner: set[anyio.CancelScope] = set()
@@ -72,6 +75,15 @@ class Slot:
         self.is_stopped = False
         #: Whether a cancelled call on asyncio has used up its time to clean up.
         self.is_cut_short = False
+        #: Whether the task that has made the latest call may make no other.
+        self.ends_task = False
+
+    @contextmanager
+    def calling(self) -> Iterator[None]:
+        """Enclose the slot's calls, and catch the cancellation by a stop or a timeout."""
+        with self._scope:
+            yield
+        self.was_cancelled = self._scope.cancelled_caught
 
     def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
         """Begin a coroutine that awaits `invoke`, and return its rest; see `start_in`."""
@@ -90,7 +102,7 @@ class Slot:
         """Cancel the running call if its event is to stop. A `def` handler must ask for itself."""
         if self.thread is None and not self.expired and self.event and self.event.stop_requested:
             self.expired = self.is_stopped = True
-            self.scope.cancel()
+            self._cancel()
 
     def expire(self, now_s: float) -> None:
         """Interrupt the running call, which has exceeded its timeout."""
@@ -114,11 +126,15 @@ class Slot:
             self.thread.close()
         self._trace = None  # It keeps the variables of the call alive.
 
+    def _cancel(self) -> None:
+        """Cancel the running call, with its middleware."""
+        self._scope.cancel()
+
     def _interrupt(self, now_s: float) -> None:
         """Cancel the handler. Async middleware gets `UNWIND_S` to deal with the TimeoutError."""
-        for scope in self._inner or (self.scope,):
+        for scope in self._inner or (self._scope,):
             scope.cancel()
-        self.scope.deadline = now_s + UNWIND_S
+        self._scope.deadline = now_s + UNWIND_S
 
     async def _limited(self, event: Delivery) -> object:
         """Call the handler in a scope of its own, and turn a timeout into a TimeoutError."""

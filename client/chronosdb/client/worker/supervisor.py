@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +21,7 @@ from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
-from chronosdb.client.worker.asyncio_slot import AsyncioSlot
+from chronosdb.client.worker.asyncio_slot import AsyncioSlot, SlotTask
 from chronosdb.client.worker.consumer import Consumer, WorkerStuck, log
 from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
@@ -70,7 +70,9 @@ class Supervisor:
         on_call: Callable[[CallReport], None] | None,
         *,
         concurrency: int | None,
+        task_per_call: bool,
     ) -> None:
+        self._task_per_call = task_per_call
         self._turns = None if concurrency is None else Turns(concurrency)
         self._events_left = max_events
         self._on_call = on_call
@@ -195,35 +197,52 @@ class Supervisor:
                 demand.add(handler, subscription, events, lane)
                 if not shared or handler is handlers[0]:
                     timers.start_soon(demand.run)
-                awaits = self._has_async_middleware or not handler.threaded
-                kind = AsyncioSlot if self._on_asyncio and awaits else Slot
-                new_slot = partial(
-                    kind, handler, self._middleware, self._db, partial(Bridge, portal)
-                )
                 on_start = None if self._events_left is None else self._count_event
                 consumer = Consumer(
-                    handler, self._db, new_slot, on_start, self._on_call, margin_s=self._margin_s
+                    handler, self._db, on_start, self._on_call, margin_s=self._margin_s
                 )
                 self._consumers.append(consumer)
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
                 timers.start_soon(consumer.enforce_stops, subscription)
                 for _ in range(handler.concurrency):
-                    tasks.start_soon(self._serve, consumer, events, lane)
+                    serve = partial(self._serve, consumer, events, lane)
+                    tasks.start_soon(self._run_slots, handler, partial(Bridge, portal), serve)
 
-    async def _serve(self, consumer: Consumer, events: Intake, lane: HandlerLane | None) -> None:
-        """Run one task of a handler.
+    async def _run_slots(
+        self,
+        handler: Handler,
+        new_bridge: Callable[[], Bridge],
+        serve: Callable[[Callable[[], Slot]], Awaitable[bool]],
+    ) -> None:
+        """Call `serve` with the kind of slot that suits the handler and the event loop."""
+        arguments = handler, self._middleware, self._db, new_bridge
+        if self._on_asyncio and (self._has_async_middleware or not handler.threaded):
+            host = SlotTask(is_per_call=self._task_per_call)
+            await host.run(partial(serve, partial(AsyncioSlot, *arguments, host)))
+        else:
+            await serve(partial(Slot, *arguments))
+
+    async def _serve(
+        self,
+        consumer: Consumer,
+        events: Intake,
+        lane: HandlerLane | None,
+        new_slot: Callable[[], Slot],
+    ) -> bool:
+        """Run one task of a handler; see `Consumer.serve`.
 
         After a fatal error, drain the worker; `run` then raises it.
         """
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
-                await consumer.serve(own)
+                return await consumer.serve(own, new_slot)
         except (ChronosError, WorkerStuck) as error:
             if self._error is None:
                 self._error = error
                 log.error("the worker cannot go on: %r", str(error))
                 self._drain(self._grace_s)
+            return False
 
     def _count_event(self) -> None:
         """Count a call towards `max_events`, and begin to drain when the limit is reached."""

@@ -88,8 +88,10 @@ class HandlerLane:
                 raise StopAsyncIteration
             if inbox.credits.buffered:
                 self._is_blocked = True
-                await anyio.sleep(_BLOCKED_S)
-                self._is_blocked = False
+                try:
+                    await anyio.sleep(_BLOCKED_S)
+                finally:
+                    self._is_blocked = False
 
     def end_turn(self) -> None:
         """Give back the turn of a finished call.

@@ -68,6 +68,8 @@ class Worker:
         lifespan: A function that takes the client and returns an async context manager. The worker
             enters it before joining any group, and exits it after draining.
         concurrency: The maximum number of simultaneous calls of all handlers together.
+        task_per_call: On asyncio, run each call of an `async def` handler in a new task, instead of
+            one task for many. Set this if other code may cancel a call's task after its end.
     """
 
     def __init__(
@@ -76,10 +78,12 @@ class Worker:
         grace: Duration = 25.0,
         lifespan: Callable[[Client], AbstractAsyncContextManager[object]] = nullcontext,
         concurrency: int | None = None,
+        task_per_call: bool = False,
     ) -> None:
         if concurrency is not None:
             check_count("concurrency", concurrency, 1, _MAX_CONCURRENCY)
         self._concurrency = concurrency
+        self._task_per_call = task_per_call
         self._grace_s = _seconds("grace", grace)
         self._lifespan = lifespan
         self._handlers: dict[tuple[str, str], Handler] = {}
@@ -291,7 +295,13 @@ class Worker:
             )
         middleware = _shared_middleware + self._middleware
         supervisor = Supervisor(
-            db, middleware, self._grace_s, max_events, on_call, concurrency=self._concurrency
+            db,
+            middleware,
+            self._grace_s,
+            max_events,
+            on_call,
+            concurrency=self._concurrency,
+            task_per_call=self._task_per_call,
         )
         self._supervisors.append(supervisor)
         try:
