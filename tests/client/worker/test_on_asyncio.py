@@ -19,6 +19,7 @@ import pytest
 from bench.node_process import NodeProcess
 from chronosdb.client import Event, Worker, connect
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.worker import demand
 
 #: The grace period of 0 stands for the end of any.
 ENDINGS = ["stop", "timeout", "grace"]
@@ -542,6 +543,31 @@ async def test_nothing_that_a_call_leaves_on_its_task_reaches_the_next(scene, wa
         assert len({await finished.get() for _ in range(3)}) == 3
 
 
+@with_task_per_call
+@on_asyncio
+async def test_a_new_task_keeps_the_priority_of_its_handler(scene, monkeypatch):
+    monkeypatch.setattr(demand, "_TICK_S", 60)  # A slow host must not make this a long job.
+    scene.worker = Worker(concurrency=1, task_per_call=True)
+    await scene.db.create_topic(other := f"{scene.topic}-other")
+    starts = []
+
+    @scene.worker.handler(other, group="g")
+    async def handle_other():
+        starts.append("other")
+
+    async def handle():
+        starts.append("urgent")
+        if len(starts) == 1:
+            await scene.db.publish(other, b"")
+            subscriptions = scene.worker._supervisors[0]._subscriptions
+            while not all(one._inbox.credits.buffered for one in subscriptions):  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+
+    async with scene.handling(handle, events=2, priority=1):
+        await scene.outcomes(3)
+    assert starts == ["urgent", "urgent", "other"]
+
+
 @on_asyncio
 async def test_system_exit_fails_only_its_call(scene):
     async def handle(event):
@@ -562,6 +588,29 @@ async def test_a_worker_whose_own_task_is_cancelled_does_not_return_as_if_stoppe
         slot._host.parent.cancel()
         with pytest.raises(RuntimeError, match="other code cancelled one of its tasks"):
             await scene.run
+
+
+def test_the_application_cleans_up_after_ctrl_c_in_a_call(server):
+    steps = []
+
+    async def handle():
+        await asyncio.sleep(0)
+        raise KeyboardInterrupt
+
+    async def main():
+        async with connect(server, timeout=60) as db:
+            await db.create_topic(topic := f"t{next(_numbers)}")
+            await db.publish(topic, b"")
+            (worker := Worker()).handler(topic, group="g")(handle)
+            try:
+                await worker.run(db, signals=False)
+            finally:
+                await rounds()
+                steps.append("cleaned up")
+
+    with pytest.raises(KeyboardInterrupt):
+        asyncio.run(main())
+    assert steps == ["cleaned up"]
 
 
 @pytest.mark.long

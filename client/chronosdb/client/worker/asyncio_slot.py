@@ -50,9 +50,11 @@ class SlotTask:
             except asyncio.CancelledError as cancellation:
                 # `asyncio.run` ends by cancelling all tasks. Unlike anyio, it gives no message.
                 self._cancel(has_reached_call=not cancellation.args and task.cancelling() > 0)
-                with anyio.CancelScope(shield=True):
-                    await asyncio.wait([task])
-                if not task.cancelled():
+                while not task.done():
+                    with anyio.CancelScope(shield=True), suppress(asyncio.CancelledError):
+                        await asyncio.wait([task])
+                # Ctrl-C has left the event loop already. Raising it again would abort the cleanup.
+                if not task.cancelled() and not isinstance(task.exception(), KeyboardInterrupt):
                     task.result()
                 raise
             if not task.cancelled() and not task.result():

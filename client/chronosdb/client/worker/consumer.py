@@ -88,7 +88,7 @@ class Consumer:
         return len(self._lost)
 
     async def serve(self, events: AsyncIterator[Delivery], new_slot: Callable[[], Slot]) -> bool:
-        """Handle one event at a time, and return whether another task has to go on with that.
+        """Handle one event at a time. Return False once the events end, or True if a slot `ends_task`.
 
         A timeout ends the current slot, and a new one is made. A thread cannot be interrupted, so
         the old slot's thread is abandoned, or with `strict_concurrency` waited for.
@@ -99,7 +99,7 @@ class Consumer:
         with suppress(StopAsyncIteration):
             while True:
                 with closing(new_slot()) as slot:
-                    await self._serve_until_timeout(events, slot)
+                    await self._serve_in_slot(events, slot)
                 if slot.thread is not None and self._handler.strict_concurrency:
                     await self._wait_for_overdue(slot.thread)
                 elif slot.thread is not None:
@@ -153,7 +153,7 @@ class Consumer:
             return False
         return bool(controls.concurrency or (controls.key_concurrency and event.key))
 
-    async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
+    async def _serve_in_slot(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
         """Handle events in one slot, until a call is stopped, times out or is its task's last.
 
         Raises StopAsyncIteration when the events end. If the task is cancelled, its unsettled event

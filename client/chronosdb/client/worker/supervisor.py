@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -205,44 +205,36 @@ class Supervisor:
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
                 timers.start_soon(consumer.enforce_stops, subscription)
+                new_bridge = partial(Bridge, portal)
                 for _ in range(handler.concurrency):
-                    serve = partial(self._serve, consumer, events, lane)
-                    tasks.start_soon(self._run_slots, handler, partial(Bridge, portal), serve)
-
-    async def _run_slots(
-        self,
-        handler: Handler,
-        new_bridge: Callable[[], Bridge],
-        serve: Callable[[Callable[[], Slot]], Awaitable[bool]],
-    ) -> None:
-        """Call `serve` with the kind of slot that suits the handler and the event loop."""
-        arguments = handler, self._middleware, self._db, new_bridge
-        if self._on_asyncio and (self._has_async_middleware or not handler.threaded):
-            host = SlotTask(is_per_call=self._task_per_call)
-            await host.run(partial(serve, partial(AsyncioSlot, *arguments, host)))
-        else:
-            await serve(partial(Slot, *arguments))
+                    tasks.start_soon(self._serve, handler, consumer, events, lane, new_bridge)
 
     async def _serve(
         self,
+        handler: Handler,
         consumer: Consumer,
         events: Intake,
         lane: HandlerLane | None,
-        new_slot: Callable[[], Slot],
-    ) -> bool:
-        """Run one task of a handler; see `Consumer.serve`.
+        new_bridge: Callable[[], Bridge],
+    ) -> None:
+        """Run one task of a handler.
 
         After a fatal error, drain the worker; `run` then raises it.
         """
+        arguments = handler, self._middleware, self._db, new_bridge
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
-                return await consumer.serve(own, new_slot)
+                if self._on_asyncio and (self._has_async_middleware or not handler.threaded):
+                    host = SlotTask(is_per_call=self._task_per_call)
+                    new_slot = partial(AsyncioSlot, *arguments, host)
+                    await host.run(partial(consumer.serve, own, new_slot))
+                else:
+                    await consumer.serve(own, partial(Slot, *arguments))
         except (ChronosError, WorkerStuck) as error:
             if self._error is None:
                 self._error = error
                 log.error("the worker cannot go on: %r", str(error))
                 self._drain(self._grace_s)
-            return False
 
     def _count_event(self) -> None:
         """Count a call towards `max_events`, and begin to drain when the limit is reached."""
