@@ -16,6 +16,7 @@ from celery.exceptions import Reject
 from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+from kombu.utils.imports import symbol_by_name
 
 from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
@@ -259,10 +260,19 @@ class Batched(Task):
         return receive
 
 
+class Wrapped(Task):
+    """A task whose strategy passes each message on to Celery's."""
+
+    def Strategy(self, *arguments, **options):  # noqa: N802 - Celery's name
+        handle = symbol_by_name(Task.Strategy)(*arguments, **options)
+        return lambda *message: handle(*message)  # noqa: PLW0108 - the wrapper is the point
+
+
 #: Tasks with classes of their own. A worker has them only if a test asks for that.
 UNUSUAL = {
     "strategy": {"base": Collected},
     "batch": {"base": Batched},
+    "wrapped": {"base": Wrapped},
     "request": {"Request": OwnRequest},
 }
 

@@ -3,10 +3,14 @@
 import re
 import subprocess
 import sys
+from functools import partial
+from unittest.mock import MagicMock
 
 import pytest
 from billiard.pool import ApplyResult
 from celery import Celery
+from celery.concurrency import solo
+from celery.worker import strategy
 
 from chronosdb.contrib.celery import internals
 from tests.tidy.repository import python_files, read
@@ -51,3 +55,42 @@ def test_only_one_module_uses_private_names():
     pattern = re.compile(r"""SLF001|attr\([^,]+, "_[a-z]|celery\.worker\b""")
     users = [path for path in SOURCES if "/celery/" in path and pattern.search(read(path))]
     assert users == ["client/chronosdb/contrib/celery/internals.py"]
+
+
+def strategy_of(kind, default):
+    class Holder:
+        def __init__(self):
+            self.handle = default
+
+        def __call__(self, *message):
+            self.handle(*message)
+
+    def unrelated(*message):
+        convert(*message)
+
+    convert = strategy.proto1_to_proto2
+    return {
+        "default": default,
+        "closure": lambda *message: default(*message),  # noqa: PLW0108
+        "partial": partial(unrelated, default),
+        "object": Holder(),
+        "method": Holder().__call__,
+        "unrelated": unrelated,
+        "none": None,
+    }[kind]
+
+
+@pytest.mark.parametrize(
+    "kind", ["default", "closure", "partial", "object", "method", "unrelated", "none"]
+)
+def test_a_wrapper_of_celerys_strategy_runs_its_tasks_as_usual(kind):
+    app = Celery(set_as_current=False)
+    consumer = MagicMock(pool=solo.TaskPool.__new__(solo.TaskPool))
+
+    @app.task(shared=False)
+    def job():
+        pass
+
+    default = strategy.default(job, app, consumer)
+    consumer.strategies = {"job": strategy_of(kind, default)}
+    assert internals.runs_as_usual(consumer, "job") == (kind not in {"unrelated", "none"})

@@ -103,7 +103,13 @@ def test_a_task_that_kills_its_batches_workers_ends_as_a_dead_letter_alone(make_
 
 
 @pytest.mark.parametrize(
-    ("kind", "pool"), [("request", "prefork"), soak("request", "threads"), ("pool", "custom")]
+    ("kind", "pool"),
+    [
+        ("request", "prefork"),
+        soak("request", "threads"),
+        ("pool", "custom"),
+        ("wrapped", "threads"),
+    ],
 )
 def test_a_pause_takes_back_the_tasks_of_a_derived_class(make_site, db, name, kind, pool):
     site = make_site(unusual=kind, worker_prefetch_multiplier=10)

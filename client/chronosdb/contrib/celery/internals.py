@@ -7,10 +7,12 @@ inside its functions, because kombu works without it and producers do not load t
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from importlib import import_module
 from pkgutil import resolve_name
+from types import FunctionType
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -18,6 +20,8 @@ _CONSUMER: Final = "celery.worker.consumer.consumer"
 _STRATEGY: Final = "celery.worker.strategy"
 _MIGRATE: Final = "celery.contrib.migrate"
 _MIGRATE_COMMAND: Final = "celery.bin.migrate"
+#: How many wrappers may enclose the message handler of Celery's strategy.
+_WRAPPERS: Final = 3
 
 #: Each name, as "module:attribute", with the reason for which we use it.
 NAMES: Final = {
@@ -110,8 +114,27 @@ def runs_as_usual(consumer: Any, name: str) -> bool:
     pool = type(consumer.pool)
     modules = pool.apply_async.__module__, pool.on_apply.__module__
     has_usual_pool = all(module.startswith("celery.concurrency.") for module in modules)
-    strategy = consumer.strategies.get(name)
-    return has_usual_pool and getattr(strategy, "__module__", None) == _STRATEGY
+    return has_usual_pool and _is_default_handler(consumer.strategies.get(name), _WRAPPERS)
+
+
+def _is_default_handler(handler: Any, wrappers: int) -> bool:
+    """Tell whether a function is the message handler of Celery's strategy, or wraps that."""
+    if getattr(handler, "__module__", None) == _STRATEGY:
+        return str(getattr(handler, "__qualname__", "")).startswith("default.")
+    parts = filter(callable, _parts_of(handler)) if wrappers else ()
+    return any(_is_default_handler(part, wrappers - 1) for part in parts)
+
+
+def _parts_of(handler: Any) -> Iterator[object]:
+    """Yield the objects that a closure, a partial, a method or a callable object has kept."""
+    if isinstance(handler, partial):
+        yield from (handler.func, *handler.args, *handler.keywords.values())
+    elif isinstance(handler, FunctionType):
+        for cell in handler.__closure__ or ():
+            with suppress(ValueError):  # The variable has no value yet.
+                yield cell.cell_contents
+    else:
+        yield from getattr(getattr(handler, "__self__", handler), "__dict__", {}).values()
 
 
 def is_task_consumer(callback: object) -> bool:
