@@ -445,6 +445,18 @@ class Grace:
             return []
         return [self._members[one] for one, has in self._answered.items() if not has]
 
+    def _end_grace_period(self, now_ms: int) -> None:
+        """Stop awaiting the members that have not reported, except those that are stalled."""
+        stalled = self._stalled()
+        for member in stalled:
+            member.requeue_unannounced()  # It may have fallen silent while the log was sealed.
+        overdue_entries = self._awaited - {member.entry for member in stalled}
+        self._awaited -= overdue_entries
+        for entry in sorted(overdue_entries):
+            self._remove_if_unused(entry)
+        if self._awaited:
+            self._until_ms = now_ms + _STALL_CHECK_MS
+
     def _check_deadlines(self) -> None:
         """End the absences and the grace period whose time is up, and schedule the next check."""
         if self._is_closed:
@@ -459,15 +471,7 @@ class Grace:
             self._host.agenda.soon(self._check_deadlines)
             return
         if self._until_ms <= now_ms:
-            stalled = self._stalled()
-            for member in stalled:
-                member.requeue_unannounced()  # It may have fallen silent while the log was sealed.
-            overdue_entries = self._awaited - {member.entry for member in stalled}
-            self._awaited -= overdue_entries
-            for entry in sorted(overdue_entries):
-                self._remove_if_unused(entry)
-            if self._awaited:
-                self._until_ms = now_ms + _STALL_CHECK_MS
+            self._end_grace_period(now_ms)
         self.review()
         deadlines_ms = [absence.until_ms for absence in self._absent.values()]
         if self._awaited:
