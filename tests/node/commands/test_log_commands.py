@@ -80,6 +80,13 @@ def test_verify_reports_only_the_corrupt_log(
     assert err.startswith("error: corruption in 1 of 2 logs")
 
 
+def test_verify_does_not_ask_for_a_restore_of_a_quarantined_copy(data_dir, capsys):
+    log = data_dir / "partitions" / "1-1"
+    damage(shutil.copytree(log, log.with_name("1-1.aside-5")))
+    assert run(["log", "verify", str(data_dir)]) == Exit.ERROR
+    assert "only quarantined copies are damaged" in " ".join(capsys.readouterr().err.split())
+
+
 def test_verify_and_dump_start_at_the_first_retained_segment(tmp_path: Path, printed: Read) -> None:
     options = LogOptions(segment_bytes=1024, max_record_bytes=512)
     log = Log.open(OsDisk(), str(tmp_path), options, log_id=LOG_ID)

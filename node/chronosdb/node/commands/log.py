@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import closing
 from dataclasses import asdict
 from itertools import islice
+from pathlib import PurePath
 from posixpath import abspath
 from typing import Any, Final
 
@@ -93,10 +94,16 @@ def verify_logs(app: App, directory: str) -> None:
             app.output.json({**asdict(report), "ok": report.ok})
         else:
             app.output.text(str(report).splitlines())
-    corrupt = sum(not report.ok for report in reports)
-    problems = [f"corruption in {corrupt} of {counted(len(logs), 'log')}"] if corrupt else []
+    corrupt = [report.directory for report in reports if not report.ok]
+    problems = [f"corruption in {len(corrupt)} of {counted(len(logs), 'log')}"] if corrupt else []
+    advice = "restore from a replica or backup"
+    if not damaged_journals and all(ASIDE in PurePath(path).name for path in corrupt):
+        advice = (
+            "only quarantined copies are damaged, which the node no longer uses: delete them,"
+            ' unless "chronos cluster status" asks you to republish their events first'
+        )
     if problems := problems + damaged_journals:
-        raise Failure(f"{'; '.join(problems)}; restore from a replica or backup")
+        raise Failure(f"{'; '.join(problems)}; {advice}")
 
 
 @log.command()
