@@ -395,6 +395,25 @@ def test_a_cancel_may_miss_an_event_that_a_crashed_worker_held(attempt, kill_s, 
 
 
 @pytest.mark.parametrize(
+    ("outage", "stall", "is_broken"),
+    [
+        ((2, 3), (1, 15), False),
+        ((2, 3), (1, 9), True),
+        ((2, 3), (8, 15), True),
+        ((9, 9.5), (1, 15), True),
+        ((-2, -1), (1, 15), True),
+    ],
+)
+def test_a_new_leader_forgets_only_a_start_that_a_frozen_worker_could_not_report(
+    outage, stall, is_broken
+):
+    cancel = Change("cancel", _LONG, 10, 10.1, "cancelled")
+    program, history = case([(_LONG, 0)], changes=[cancel], outages=[(0, *outage)])
+    history.lives[0].stalls.append(stall)
+    assert ("cancels_hold" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
     ("attempt", "joined_s", "is_broken"), [(2, 9, False), (1, 9, True), (2, 0, True)]
 )
 def test_an_only_worker_may_crash_with_an_earlier_job_in_its_buffer(attempt, joined_s, is_broken):

@@ -139,11 +139,25 @@ def cancels_hold(view):
             is_forgotten = bool(ledger.possible_changes(job, change.returned_s, "erase"))
             is_forgotten |= overlap(view.rewinds, first_s, change.returned_s)
             is_forgotten &= first_s < change.returned_s + view.around.transit_s
+            is_forgotten |= all(_is_unreported(view, call, change.returned_s) for call in calls)
             yield Judged(not is_forgotten)
             if (change.outcome == "cancelled" and not is_forgotten) or (
                 is_late and not overlap(doubts, change.called_s, change.returned_s)
             ):
                 yield f"the {said}, and it started at {first_s:.3f}", *view.about(calls[0])
+
+
+def _is_unreported(view, call, at_s):
+    """Tell whether a call's worker has been frozen since an outage that ended an ack timeout ago.
+
+    The new leader then no longer counts that attempt as a start; see "Withdrawals" in the reference.
+    """
+    return any(
+        call.start_s <= begin_s and frozen_s <= end_s
+        for begin_s, end_s in view.around.outages
+        for frozen_s, thawed_s in call.life.stalls
+        if begin_s + view.program.ack_timeout_s <= at_s <= thawed_s
+    )
 
 
 def stops_hold(view):
