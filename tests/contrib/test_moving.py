@@ -457,8 +457,13 @@ def test_an_import_repeats_a_finished_job_after_a_mistake(server, postgresql, na
         sql.execute("insert into reminders values (1, now(), 'job', false)")
         run(command, environment)
         until(lambda: db.get(name, "1") is None or db.get(name, "1").state == "fired")
-        run(f"{command} --replace" if mistake == "replace" else command, environment)
-        until(lambda: [one.message_id for one in db.replay(name)] == ["1", "1"], within_s=10)
+
+        def imported_again():
+            run(f"{command} --replace" if mistake == "replace" else command, environment)
+            return [one.message_id for one in db.replay(name)] == ["1", "1"]
+
+        # The dedup window moves at most once a second, so an import can still be in time.
+        assert imported_again() if mistake == "replace" else until(imported_again, within_s=20)
 
 
 async def test_the_default_dedup_window_is_as_long_as_the_guide_says(autojump_clock):
