@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import base64
 import datetime as dt
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, Self
 
+import msgspec
 from kombu.utils import json
 
 from chronosdb.contrib.task_identity import is_schedule
@@ -18,6 +20,7 @@ _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 _PLAUSIBLE_MS: Final = 10**12
 _TRANSIENT: Final = 1
 _KEY_HEADER: Final = "chronos_key"
+_PLAIN_JSON: Final = msgspec.json.Decoder()
 
 
 @dataclass(slots=True)
@@ -48,7 +51,7 @@ class Envelope:
     def decode(cls, payload: bytes) -> Self:
         """Read a payload, or raise ValueError if something else wrote it."""
         try:
-            fields = json.loads(payload)
+            fields = _loads(payload)
             text = fields.get("body")
             return cls(
                 base64.b64decode(fields["body_base64"]) if text is None else text.encode(),
@@ -127,6 +130,14 @@ class Envelope:
         """Make `due_ms` the task's ETA."""
         if self.due_ms != due_ms:
             self.headers["eta"] = (_EPOCH + max(0, due_ms) * _MILLISECOND).isoformat()
+
+
+def _loads(payload: bytes) -> Any:
+    """Decode as kombu does, and several times as fast unless the JSON needs its type hooks."""
+    if b"__type__" not in payload:
+        with suppress(msgspec.DecodeError):  # Unlike kombu, it refuses NaN and lone surrogates.
+            return _PLAIN_JSON.decode(payload)
+    return json.loads(payload)
 
 
 @lru_cache(maxsize=16)  # One send asks several times.

@@ -18,7 +18,7 @@ from chronosdb.contrib.celery.continuation import retried_request
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import GROUP
 
-#: The property of a received message that holds its `_Origin`. Celery passes it on to the task.
+#: The property of a received message that holds its `_Origin`, as a list. Celery passes it on to the task.
 _ORIGIN: Final = "chronosdb_origin"
 #: A worker's requests, by task id. Its main process sends the retry of a task whose child has died.
 _requests: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
@@ -39,10 +39,8 @@ class _Origin(NamedTuple):
 
 def note_origin(request: Any, topic: str, event: SyncDelivery) -> None:
     """Record from which event a worker has received a task."""
-    origin = _Origin(
-        topic, event.message_id, (event.key or b"").hex(), event.partition, event.offset
-    )
-    request.message.properties[_ORIGIN] = list(origin)
+    origin = [topic, event.message_id, (event.key or b"").hex(), event.partition, event.offset]
+    request.message.properties[_ORIGIN] = origin
     _requests[request.id] = request
 
 
