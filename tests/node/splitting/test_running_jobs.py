@@ -435,7 +435,8 @@ async def test_a_frozen_worker_keeps_its_job_and_loses_what_it_has_not_started(c
 @pytest.mark.parametrize("key", [STAYS, MOVES], ids=["stays", "moves"])
 async def test_a_frozen_worker_keeps_a_job_that_another_frozen_one_had_handed_back(clock, key):
     async with standalone(clock, ack_timeout_ms=4000) as (node, db):
-        first, second = await node.connect(), await node.connect()
+        first = await node.connect()
+        second = await node.connect()
         await subscribe_as_a_worker(first, "first")
         for name in "running", "handed back":
             await publish(db, name, key)
