@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 
 from chronosdb.node.configuration.settings import ConfigError, Given, Layer, Setting, unknown_name
-from chronosdb.wire.text import decode_text
+from chronosdb.wire.text import decode_text, quoted
 
 PREFIX: Final = "CHRONOS_"
 
@@ -29,6 +29,8 @@ _INJECTED: Final = re.compile(r"CHRONOS_(\w+_)?(PORT(_\d+_\w+)?|SERVICE_(HOST|PO
 
 MAX_FILE_BYTES: Final = 1024 * 1024
 _DEPTH_MAX: Final = 16
+#: A dotted key of over 200 parts, each bare or in quotes.
+_DEEP_KEY: Final = re.compile(r"""(?:\.\s*+(?:[\w-]++|"(?:[^"\\]|\\.)*+"|'[^']*+')\s*+){200}""")
 
 
 def flag_options(settings: Iterable[Setting]) -> list[click.Option]:
@@ -121,9 +123,17 @@ def _parse(content: bytes, path: str) -> dict[str, Any]:
     text = ""
     try:
         text = re.sub(r"\r+\n?", "\n", decode_text(content))
+        _refuse_deep_key(text, path)
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # An overlong number is a plain ValueError.
         raise ConfigError([f"{path} is not TOML: {error!s:.200}{_culprit(text, error)}"]) from None
+
+
+def _refuse_deep_key(text: str, path: str) -> None:
+    """Refuse a key of hundreds of parts, for which `tomllib` would need quadratic memory."""
+    for line in text.split("\n"):
+        if not line.lstrip().startswith("#") and _DEEP_KEY.search(line):
+            raise ConfigError([f"unknown setting {quoted(line.strip())} in {path}"])
 
 
 def _culprit(text: str, error: Exception) -> str:
