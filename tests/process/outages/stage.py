@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 import os
 import struct
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -18,6 +16,7 @@ from chronosdb.client import Client, connect
 from tests.process.cluster_nodes import FOUNDERS, Cluster, ClusterNode
 from tests.process.harness import free_port, now_ms
 from tests.process.loopback_receiver import LoopbackReceiver
+from tests.process.outages.launching import COMMANDS, PRODUCER, PROGRAMS, program
 from tests.process.outages.proxies import Proxy
 from tests.process.proxy_process import CableProcess
 from tests.process.typescript.toolchain import build
@@ -156,56 +155,27 @@ async def running_site(folder: Path, *, is_recommended: bool) -> AsyncIterator[S
             await db.create_topic(topic, 3, **_TOPIC_ADVICE if is_recommended else {})
         await db.webhooks.create("webhook", "g", receiver.origin, timeout="10m")
         processes = [
-            await stack.enter_async_context(_process(folder, name, command, nodes))
+            await stack.enter_async_context(program(folder, name, command, _settings(nodes)))
             for name, command in _commands(package).items()
         ]
         yield Site(folder, nodes, db, producer=processes[0])
 
 
 def _commands(package: Path) -> dict[str, list[str]]:
-    python = [sys.executable, "-m"]
-    return {
-        "producer": [*python, "producer"],
-        "python": [*python, "python_worker"],
-        "typescript": ["node", str(_HERE / "programs/worker.mjs"), str(package)],
-        "celery": [*python, "celery", "-A", "celery_site", "worker", "-P", "threads", "-c", "16"],
-        "django": [*python, "django", "chronos_worker", "--concurrency", "16"],
-        "kafka": [*python, "kafka_consumer"],
-    }
+    typescript = ["node", str(PROGRAMS / "worker.mjs"), str(package)]
+    return {"producer": PRODUCER, "typescript": typescript} | COMMANDS
 
 
-@asynccontextmanager
-async def _process(
-    folder: Path, name: str, command: list[str], nodes: _Nodes
-) -> AsyncIterator[trio.Process]:
+def _settings(nodes: _Nodes) -> dict[str, Any]:
     scheme = "https" if nodes.pki else "http"
-    settings = {
+    return {
         "servers": ",".join(nodes.addresses(0)),
         "urls": ",".join(f"{scheme}://{address}" for address in nodes.addresses(1)),
         "kafka": ",".join(nodes.addresses(2)),
         "ca": nodes.pki and nodes.pki.ca,
+        "user": "admin",
         "token": nodes.pki and nodes.pki.token,
     }
-    environment = os.environ | {
-        "OUTAGES": json.dumps(settings),
-        "PYTHONPATH": os.pathsep.join([str(_HERE / "programs"), os.environ.get("PYTHONPATH", "")]),
-        "DJANGO_SETTINGS_MODULE": "django_settings",
-    }
-    with (folder / f"{name}.log").open("wb") as log:
-        process = await trio.lowlevel.open_process(
-            command,
-            cwd=folder,
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE if name == "producer" else log,
-            stderr=log,
-        )
-    try:
-        yield process
-    finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
 
 
 async def _run_job(folder: Path, call: Call) -> int:

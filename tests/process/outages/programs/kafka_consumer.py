@@ -15,7 +15,7 @@ if jobs.CREDENTIALS:
         "security.protocol": "SASL_SSL",
         "ssl.ca.location": jobs.SETTINGS["ca"],
         "sasl.mechanism": "PLAIN",
-        "sasl.username": "admin",
+        "sasl.username": jobs.SETTINGS["user"],
         "sasl.password": jobs.SETTINGS["token"],
     }
 consumer = confluent_kafka.Consumer(config)

@@ -1,0 +1,52 @@
+"""Runs the applications in `programs` as processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+PROGRAMS: Final = Path(__file__).with_name("programs")
+_PYTHON: Final = (sys.executable, "-m")
+#: The commands of the consumers that are written in Python.
+COMMANDS: Final = {
+    "python": [*_PYTHON, "python_worker"],
+    "celery": [*_PYTHON, "celery", "-A", "celery_site", "worker", "-P", "threads", "-c", "16"],
+    "django": [*_PYTHON, "django", "chronos_worker", "--concurrency", "16"],
+    "kafka": [*_PYTHON, "kafka_consumer"],
+}
+PRODUCER: Final = [*_PYTHON, "producer"]
+
+
+@asynccontextmanager
+async def program(
+    folder: Path, name: str, command: list[str], settings: dict[str, Any]
+) -> AsyncIterator[trio.Process]:
+    """Run a program in `folder`, with the settings that `programs/jobs.py` reads."""
+    environment = os.environ | {
+        "OUTAGES": json.dumps(settings),
+        "PYTHONPATH": os.pathsep.join([str(PROGRAMS), os.environ.get("PYTHONPATH", "")]),
+        "DJANGO_SETTINGS_MODULE": "django_settings",
+    }
+    with (folder / f"{name}.log").open("wb") as log:
+        process = await trio.lowlevel.open_process(
+            command,
+            cwd=folder,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE if name == "producer" else log,
+            stderr=log,
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        with trio.CancelScope(shield=True):
+            await process.wait()
