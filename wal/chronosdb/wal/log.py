@@ -862,11 +862,13 @@ class Log(ReadableLog):
     def spendable(self, *, emergency: bool) -> int:
         """Return the free disk bytes minus the reserve that must stay free; possibly negative.
 
-        An `emergency` write has to leave a smaller reserve.
+        An `emergency` write has to leave a smaller reserve. A closed log, whose directory may have
+        been removed since, answers for the directory above.
         """
         options = self.options
         kept = options.disk_floor_bytes if emergency else options.disk_reserve_bytes
-        return self.disk.free_bytes(self.directory) - kept
+        directory = layout.parent(self.directory) if self._segment is None else self.directory
+        return self.disk.free_bytes(directory) - kept
 
     def _writer(self) -> SegmentWriter:
         """Write the staged records and return the segment's writer; raise if there is none."""

@@ -50,6 +50,7 @@ class Retention:
                 wait_ms = min(map(self._wait_ms, trimmers), default=_INTERVAL_MAX_MS)
                 if self._broker.is_restore_paused:
                     wait_ms = _INTERVAL_MIN_MS  # Notice soon when the restore is resumed.
+                del trimmers  # They would keep deleted partitions in memory during the wait.
                 await self._env.clock.wait_for_chore(self._wake, wait_ms)
 
     def wake(self) -> None:
@@ -80,7 +81,7 @@ class Retention:
         return min(max(left_ms, interval_ms // _WAKES_MAX), interval_ms)
 
     def _is_due(self, trimmer: LogTrimmer) -> bool:
-        if trimmer.passing.locked():
+        if trimmer.is_stopped or trimmer.passing.locked():
             return False
         # A paused restore keeps its old events for inspection, unless that would stop all writes.
         if self._broker.is_restore_paused and trimmer.has_space():

@@ -170,6 +170,11 @@ class LogTrimmer:
         """Whether a compacted log has grown so much that it should not wait for its next check."""
         return self.limits.compacts and self._log.end_lsn - self._checked_lsn >= _GROWTH_BYTES
 
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the partition has stopped here. Its files may have been removed."""
+        return self._stopping
+
     def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
         """Apply changed topic settings, aborting a pass that was planned under the old ones."""
         if (limits, window_ms) != (self.limits, self._window_ms):
