@@ -29,6 +29,7 @@ from chronosdb.node.monitoring import log_output
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import driver, gc_tuning, open_files
+from chronosdb.node.runtime.heap_watch import HeapWatch
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.node.workers.process import EXIT_REMOVED, WorkerFailed
@@ -157,6 +158,7 @@ async def _run(
         async with trio.open_nursery() as nursery:
             await nursery.start(_stop_on_signal, service, systemd, early)
             nursery.start_soon(systemd.run_watchdog)
+            nursery.start_soon(HeapWatch().run)
             await service.run(_Notifying(announcement, systemd))
             nursery.cancel_scope.cancel()
     finally:
