@@ -145,6 +145,8 @@ class ReplayPage(Message, frozen=True, array_like=True, tag=246):
     start: m.ReplayPlace
     frames: list[m.Replayed]
     ended: bool
+    #: Whether the key index has served the request's key. Otherwise other keys may be included.
+    by_key: bool = False
 
 
 StatelessRequest: TypeAlias = Pull | SettleLeases | m.Replay

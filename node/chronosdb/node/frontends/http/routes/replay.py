@@ -90,16 +90,17 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         search_share(partitions) if key or query.contains else share(query.limit, partitions)
     )
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
+    read_page = partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
+    scanned: set[int] = set()  # The partitions whose key index is of no use.
 
     async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
-        # The key is filtered here, so that the cursor also advances past other keys.
         request = m.Replay.without_stream(
             topic, index, query.by, start=start, end=end, place=place, credit=credit
         )
-        if query.newest_first:
-            page = await _read_last(call, request, rows)
-        else:
-            page = await call.session.read_replay(request)
+        request = replace(request, key=None if index in scanned else key)
+        page = await read_page(request)
+        if not page.by_key:
+            scanned.add(index)
         found: deque[Row[m.ReplayPlace, ReplayedEvent]] = deque()
         for frame in page.frames:
             events = ReplayChunk(frame, query.by, index)
@@ -126,12 +127,13 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
     return ReplayedPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
 
 
-async def _read_last(call: Call, request: m.Replay, rows: int) -> ReplayPage:
+async def _read_last(call: Call, rows: int, request: m.Replay) -> ReplayPage:
     """Read up to `rows` fired events that end at the `until` of the request's place.
 
     The page has `ended` if no earlier event is in the request's range.
     """
     read = call.session.read_replay
+    keyed, request = request, replace(request, key=None)
     # Retention may have deleted the oldest events since the previous page.
     first = (await read(replace(request, place=None, credit=1))).start
     until = first.until
@@ -141,6 +143,10 @@ async def _read_last(call: Call, request: m.Replay, rows: int) -> ReplayPage:
         topic = request.place.topic
     elif request.end is not None:
         until = (await read(replace(request, start=request.end, end=None, credit=1))).start.at
+    if keyed.key is not None:
+        whole = replace(keyed, place=m.ReplayPlace(until, first.at, 0, topic))
+        if (page := await _read_last_of_key(call, whole)) is not None:
+            return page
     while True:
         window = m.ReplayPlace(until, max(first.at, until - rows), 0, topic)
         page = await read(replace(request, place=window))
@@ -148,6 +154,21 @@ async def _read_last(call: Call, request: m.Replay, rows: int) -> ReplayPage:
         if page.ended or rows == 1 or until - 1 in positions:
             return ReplayPage(page.start, page.frames, ended=window.at == first.at)
         rows = max(1, min(rows - 1, len(positions)))  # The window exceeded the request's credit.
+
+
+async def _read_last_of_key(call: Call, request: m.Replay) -> ReplayPage | None:
+    """Return the last page of a key's fired events, or None if the key index cannot serve them."""
+    last = None
+    while (page := await call.session.read_replay(request)).by_key:
+        if page.frames or last is None:
+            last = replace(page, ended=last is None)
+        if page.ended:
+            return last
+        if not call.has_time:
+            break
+        after = page.frames[-1].positions.cast("q")[-1] + 1
+        request = replace(request, place=replace(page.start, at=after))
+    return None
 
 
 def _bound(query: ReplayQuery, name: str, now_ms: int) -> int | None:
