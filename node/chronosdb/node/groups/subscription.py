@@ -106,7 +106,7 @@ class Subscription(Member):
         self.has_windows = request.windows and bool(request.slots)
         self.takes_permits = request.permits and not request.reserves
         #: None unless the client announces its starts.
-        self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
+        self._unstarted = Unstarted(member_id) if request.slots else None
         #: Whether the client has yet to confirm that events were taken back.
         self._is_taking_back = False
         #: When the client was last heard, if it has been found to be silent since.
@@ -167,7 +167,7 @@ class Subscription(Member):
         if self.slots is not None:
             self.slots.begin_delivery(count, self._monotonic_ms(), is_idle=self.idle)
         if self._unstarted is not None:
-            self._unstarted.add(message, count)
+            self._unstarted.add(message, count, self._groups)
         self.idle = False
         self._send(message)
 
@@ -230,7 +230,7 @@ class Subscription(Member):
         if self._unstarted is None or self.silent_since_s is None or self.gone:
             return
         leases: list[tuple[Group, Run, int]] = []
-        for group, run, attempt in self._unstarted.unannounced():
+        for group, run, attempt in self._unstarted.unannounced(self._groups()):
             group.grace.resume_handed_over(self, run, attempt)
             leases += ((group, held, attempt) for held in group.buffered(self.id, run, attempt))
         if not leases:

@@ -45,10 +45,8 @@ class _Frame(NamedTuple):
 class Unstarted:
     """The frames of one member that have events which it may not have started."""
 
-    def __init__(self, member_id: int, groups: Callable[[], dict[int, Group]]) -> None:
+    def __init__(self, member_id: int) -> None:
         self._member_id = member_id
-        #: Returns the member's group in each of its partitions.
-        self._groups = groups
         self._frames: deque[_Frame] = deque()
         #: How many events the frames may span before old ones are dropped.
         self._span_max = _STALE_MAX
@@ -56,14 +54,14 @@ class Unstarted:
         #: The member starts no event from this number on.
         self.announced = 0
 
-    def add(self, message: Deliver, count: int) -> None:
-        """Record a delivery."""
+    def add(self, message: Deliver, count: int, groups: Callable[[], dict[int, Group]]) -> None:
+        """Record a delivery. `groups` returns the member's group in each of its partitions."""
         self._sent += count
         columns = message.positions, message.attempts
         self._frames.append(_Frame(self._sent, message.partition, message.since_ms, *columns))
         if self._sent - self._frames[0].stop > self._span_max:
             # The member starts nothing, or does not say so. It no longer holds the oldest events.
-            held = sum(one.queue.in_flight(self._member_id) for one in self._groups().values())
+            held = sum(one.queue.in_flight(self._member_id) for one in groups().values())
             self.announce(self._sent - 2 * held - _STALE_MAX, self.announced)
             self._span_max = 2 * (held + _STALE_MAX)
 
@@ -73,9 +71,8 @@ class Unstarted:
         while self._frames and self._frames[0].stop <= started:
             self._frames.popleft()
 
-    def unannounced(self) -> Iterator[tuple[Group, Run, int]]:
+    def unannounced(self, groups: dict[int, Group]) -> Iterator[tuple[Group, Run, int]]:
         """Yield the group, range and attempt of the unannounced events. Some were handed back."""
-        groups = self._groups()
         for frame in self._frames:
             group = groups.get(frame.partition)
             if group is None or group.generation != frame.generation:

@@ -16,6 +16,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.raft import ClusterView, NodeState, RaftError
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
@@ -124,6 +125,7 @@ class Fanout:
                     node, message, response_type, within_ms=within_ms
                 )
             except ChronosError as error:
+                drop_frames(error)
                 responses[node] = error
 
         async with trio.open_nursery() as nursery:
@@ -191,4 +193,5 @@ def _expected(node: str, kind: type[A], response: m.Message) -> A:
 
 
 def _failed(error: ChronosError) -> m.Failed:
+    drop_frames(error)
     return m.Failed(f.NO_REQUEST, error.code, error.message, error.retryable, error.details)

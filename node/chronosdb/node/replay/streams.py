@@ -20,6 +20,7 @@ from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, latest_dues, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.budget import Budget, Share
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
@@ -133,7 +134,7 @@ class _Stream(ABC):
         self._scope = trio.CancelScope()
         self._output = output
         #: The events that are read ahead of the client.
-        self._share = Share(output, self._evict)
+        self._share = Share(output, weakly(self._evict))
 
     @abstractmethod
     def open(self) -> m.ReplayPlace:

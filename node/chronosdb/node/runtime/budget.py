@@ -224,3 +224,4 @@ class Share:
         """Release the holder's memory, and ignore later calls of `resize`."""
         self.resize(0)
         self._closed = True
+        self.evict = lambda: None  # The callback refers to the holder.

@@ -42,5 +42,8 @@ async def await_callback(start: Callable[[Callable[[T | ChronosError], None]], N
     start(reply.set)
     outcome = await reply.get()
     if isinstance(outcome, ChronosError):
-        raise outcome
+        try:
+            raise outcome
+        finally:
+            del outcome, reply  # The error's traceback refers to this frame.
     return outcome

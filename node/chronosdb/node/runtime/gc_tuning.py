@@ -3,7 +3,7 @@
 With a thousand partitions a full collection takes a third of a second, during which nothing runs
 and no heartbeat is sent. We therefore make full collections rare. In return, objects that come and
 go, such as connections and partitions, must leave no reference cycle behind; tests/growth checks
-that.
+that, and `heap_watch.py` bounds the cost of one that is missed.
 """
 
 from __future__ import annotations
@@ -12,9 +12,10 @@ import ctypes
 import gc
 import weakref
 from collections.abc import Callable
-from typing import Final, ParamSpec
+from typing import Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 #: The arguments of `gc.set_threshold`: allocations per young collection, and then collections of
 #: each generation per collection of the next. Cached records survive the young collections, so the
@@ -61,12 +62,22 @@ def freeze_heap() -> None:
     gc.freeze()
 
 
-def weakly(method: Callable[P, None]) -> Callable[P, None]:
+def weakly(method: Callable[P, T]) -> Callable[P, T | None]:
     """Wrap a bound method so that it forms no cycle. Once its object is freed, calls do nothing."""
     reference = weakref.WeakMethod(method)
 
-    def call(*args: P.args, **kwargs: P.kwargs) -> None:
-        if (alive := reference()) is not None:
-            alive(*args, **kwargs)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
+        return None if (alive := reference()) is None else alive(*args, **kwargs)
 
     return call
+
+
+def drop_frames(error: BaseException | None) -> None:
+    """Remove the tracebacks of a handled error and of those that led to it.
+
+    A traceback refers to the frames that the error has passed. If one of them also holds the error,
+    as in a future or a list of results, that is a cycle with all of the request's data in it.
+    """
+    while error is not None:
+        error.__traceback__ = None
+        error = error.__context__

@@ -90,6 +90,7 @@ class UserPolicy(Policy):
     @override
     def close(self) -> None:
         self._end("the session is closed")
+        self.on_revoked = lambda _reason: None  # The callback refers to this policy's session.
 
     def update(self, user: UserInfo) -> None:
         """Apply changed grants. End the session if it may have a stream that they do not allow."""

@@ -11,6 +11,7 @@ from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Session
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
@@ -103,6 +104,7 @@ class Call:
             except ChronosError as error:
                 if not (error.retryable and self.has_time):
                     raise
+                drop_frames(error)
             await trio.sleep(backoff.next_s())
 
 

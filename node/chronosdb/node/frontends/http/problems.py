@@ -10,6 +10,7 @@ import msgspec
 
 from chronosdb.common.advice import reworded
 from chronosdb.node.frontends.http.asgi import Send
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError
 
 PROBLEM_JSON: Final = "application/problem+json"
@@ -62,6 +63,7 @@ class HttpError(Exception):
     @classmethod
     def of(cls, error: ChronosError) -> HttpError:
         """Translate an error of the service API."""
+        drop_frames(error)
         status = _STATUS_BY_CODE.get(error.code, 503 if error.retryable else 500)
         if "needs" in error.details:
             status = 403
@@ -69,6 +71,7 @@ class HttpError(Exception):
 
     async def respond(self, send: Send) -> None:
         """Send the error response."""
+        drop_frames(self)
         body = msgspec.json.encode(self._problem) + b"\n"
         headers = [(name.encode(), value.encode()) for name, value in self._headers.items()]
         headers.append((b"content-length", b"%d" % len(body)))

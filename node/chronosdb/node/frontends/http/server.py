@@ -188,6 +188,7 @@ class _Connection(TCPServer):
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
         finally:
             config.connections -= 1
+            vars(self).pop("protocol", None)  # It refers back to this connection.
 
     async def _run_with_tls(self, tls: Acceptor) -> None:
         """Serve requests, with the client certificate's name in their ASGI `state`."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.wire import errors
 from chronosdb.wire.errors import ChronosError
 
@@ -37,6 +38,7 @@ def code_of(
     error: ChronosError, denied: ErrorCode = ErrorCode.topic_authorization_failed
 ) -> ErrorCode:
     """Return the Kafka code for an error. `denied` is the code for a missing permission."""
+    drop_frames(error)
     if isinstance(error, KafkaError):
         return error.error_code
     if isinstance(error, errors.AuthError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 
@@ -16,6 +16,7 @@ from chronosdb.node.frontends.kafka.errors import KafkaError, code_of, refusal_c
 from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordDecoder, open_batch
 from chronosdb.node.frontends.kafka.record_format import BatchHeader
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_FRAME_BYTES
@@ -38,6 +39,9 @@ _CODES: Final[dict[type[ChronosError], ErrorCode]] = {
     InvalidArgument: ErrorCode.invalid_record,
 }
 
+#: The arguments of `_Production._wait`.
+_Wait: TypeAlias = tuple[str, BatchHeader, Callable[[], Awaitable[int | None]], Response]
+
 
 async def produce(call: Call, request: Request) -> Deferred:
     """Queue each partition's batch. Later requests proceed while this one awaits its commits."""
@@ -59,8 +63,8 @@ class _Production:
         self._timeout_s = min(max(request.timeout.total_seconds(), _TIMEOUT_MIN_S), _TIMEOUT_MAX_S)
         self._room = _REQUEST_BYTES
         self._topics: list[Response] = []
-        self._waits: list[Callable[[], Awaitable[None]]] = []
-        self._holds: list[Callable[[], Awaitable[None]]] = []
+        self._waits: list[_Wait] = []
+        self._holds: list[_Wait] = []
         self._error: ChronosError | None = None
 
     async def submit(self, topic: Request) -> None:
@@ -83,16 +87,19 @@ class _Production:
     async def hold(self) -> None:
         """Send the transactional batches to their coordinator. The next request must not overtake."""
         with trio.move_on_after(self._timeout_s):
-            await run_each(self._holds, lambda hold: hold(), _CONCURRENT_HOLDS)
+            await run_each(self._holds, lambda hold: self._wait(*hold), _CONCURRENT_HOLDS)
         self._holds.clear()
 
     async def finish(self) -> Response | None:
         with trio.move_on_after(self._timeout_s):
             async with trio.open_nursery() as nursery:
                 for wait in self._waits:
-                    nursery.start_soon(wait)
+                    nursery.start_soon(self._wait, *wait)
         if self._acks == 0 and self._error is not None:
-            raise self._error  # As in Kafka, disconnecting makes the client refresh its metadata.
+            try:
+                raise self._error  # As in Kafka, a disconnect makes the client refresh its metadata.
+            finally:
+                self._error = None  # Its traceback refers to this object.
         return {"responses": self._topics} if self._acks else None
 
     async def _submit(self, topic: str, data: bytes, result: Response) -> None:
@@ -118,7 +125,7 @@ class _Production:
             stored = await session.submit_produce(
                 topic, index, events, verbs, sequenced, has_ids=has_ids, created_ms=created_ms
             )
-            self._waits.append(partial(self._wait, topic, header, stored, result))
+            self._waits.append((topic, header, stored, result))
         elif self._transactional_id and sequenced is not None:
             arguments = topic, index, events, verbs, sequenced
             held = partial(
@@ -128,7 +135,7 @@ class _Production:
                 has_ids=has_ids,
                 created_ms=created_ms,
             )
-            self._holds.append(partial(self._wait, topic, header, held, result))
+            self._holds.append((topic, header, held, result))
         else:
             message = "a transactional batch needs a transactional id and a producer id"
             raise KafkaError(ErrorCode.invalid_txn_state, message)
@@ -177,6 +184,7 @@ class _Production:
         result["base_offset"] = -header.records if position is None else position
 
     def _fail(self, topic: str, result: Response, error: ChronosError) -> None:
+        drop_frames(error)
         self._error = error
         result["error_code"] = refusal_code(error) or _CODES.get(type(error)) or code_of(error)
         result["error_message"] = message = reworded(error.message, "kafka")[:1024]

@@ -16,6 +16,7 @@ from chronosdb.node.api.operation import OPERATIONS, arguments_of
 from chronosdb.node.api.operations.leaders import LEADER_REQUESTS
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
@@ -297,4 +298,5 @@ class Requests:
 
 
 def _failed(number: int, error: ChronosError) -> m.Failed:
+    drop_frames(error)
     return m.Failed(number, error.code, error.message, error.retryable, error.details)

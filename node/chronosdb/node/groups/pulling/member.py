@@ -18,6 +18,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.sched import Stage
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost
@@ -37,8 +38,9 @@ class PullMember:
     def __init__(
         self, member_id: int, request: m.Subscribe, monotonic_ms: Callable[[], int]
     ) -> None:
+        offered = weakly(self._offered)
         self.subscription = PullSubscription(
-            member_id, request, self._receive, self._offered, monotonic_ms
+            member_id, request, weakly(self._receive), lambda: bool(offered()), monotonic_ms
         )
         #: The number of requests that are using the member, and when the last one ended.
         self.users = 0

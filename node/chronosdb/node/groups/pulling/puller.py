@@ -28,6 +28,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, SettleLeases
 from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.raft import FeatureLevel
@@ -197,6 +198,7 @@ class Puller:
                 errors.append(error)
                 if len(errors) == len(nodes) or not (error.retryable or frames):
                     raise
+                drop_frames(error)
         return frames
 
     async def _watch(self, request: Pull, failures: _Failures) -> list[str]:
@@ -212,6 +214,7 @@ class Puller:
                 try:
                     answer = await self._fanout.request(node, question, Pulled)
                 except ChronosError as error:
+                    drop_frames(error)
                     if error.retryable:
                         failures[node] = error
                 else:
