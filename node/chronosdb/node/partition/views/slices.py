@@ -1,8 +1,8 @@
 """A partition's timers ordered by time, in the store and in memory since the last checkpoint.
 
 Time is divided into slices. A checkpoint writes one row per slice that has new timers, so that the
-next timers can be read without the rest. Rows are immutable: readers skip timers that are no longer
-pending, and a slice is deleted whole once all its timers have fired.
+next timers can be read without the rest. Readers skip timers that are no longer pending, and a slice
+is deleted whole once all its timers have fired. `timer_pruning.py` removes outdated timers earlier.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.views import timer_row
+from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue, ViewsCorrupt
 
 #: Before all times, and after all of them.
@@ -183,15 +184,17 @@ class Slices:
             )
         return [due], next_key
 
-    def begin_checkpoint(self, lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
+    def begin_checkpoint(
+        self, lsn: int, since_ms: int, pending: PendingSet
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Return the unsaved timers as key-value pairs for a checkpoint to write.
 
-        Timers due before `since_ms` are left out.
+        Timers due before `since_ms` are left out, and so are those of events that are not `pending`.
         """
         assert not self._saving
         self._saving, self._unsaved = self._unsaved, _Runs()
         self._saving_lsn = lsn if self._saving else None
-        return _rows(self._saving.parts(), lsn, since_ms)
+        return _rows(self._saving.parts(), lsn, since_ms, pending)
 
     def end_checkpoint(self) -> None:
         """Free the timers that the checkpoint has saved."""
@@ -246,10 +249,12 @@ def stale_rows(before_ms: int | None) -> tuple[bytes, bytes]:
     return _ROWS, _ROWS_END if before_ms is None else _row_key(_slice(before_ms), 0)
 
 
-def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, bytes]]:
-    """Encode the timers due from `since_ms` on as one key-value pair per time slice."""
+def _rows(
+    parts: list[Due], lsn: int, since_ms: int, pending: PendingSet
+) -> Iterator[tuple[bytes, bytes]]:
+    """Encode the pending timers due from `since_ms` on as one key-value pair per time slice."""
     due = joined(parts)
-    due = due.where(due.due_ms >= since_ms)
+    due = due.where((due.due_ms >= since_ms) & pending.mask(due.offsets))
     if not due.size:
         return
     slices = np.maximum(due.due_ms, 0) >> _SLICE_BITS

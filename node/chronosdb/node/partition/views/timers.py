@@ -3,8 +3,8 @@
 All timers are bucketed by due time, mostly on disk (`slices.py`). The wheel holds as many of the
 earliest as its memory allows, up to a time called the *horizon*, and loads more as it drains.
 
-A cancelled or rescheduled timer stays in the wheel and on disk, and is skipped when it comes due:
-`pending` and `rescheduled` are authoritative.
+A cancelled or rescheduled timer stays in the wheel, and on disk until it is pruned. It is skipped
+when it comes due: `pending` and `rescheduled` are authoritative.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from chronosdb.node.partition.views.slices import (
     stale_rows,
 )
 from chronosdb.node.partition.views.timer_memory import TimerMemory
+from chronosdb.node.partition.views.timer_pruning import Pruning
 from chronosdb.sched import CorruptStateError, PendingSet, Wheel
 from chronosdb.wal import KeyValue
 
@@ -82,6 +83,7 @@ class Timers(View):
         #: None means that every pending timer is in the wheel.
         self.horizon_ms: int | None = None
         self._slices.clear()
+        self._pruning = Pruning(self._store)
         #: New timers since the last `place`. Most of a backlog fires at once, and never enters the
         #: wheel.
         self._incoming: list[Due] = []
@@ -146,7 +148,7 @@ class Timers(View):
         """Mark events as cancelled."""
         mask = self.pending.filter(offsets)
         self._uncount(offsets if mask is None else offsets[mask], self.rescheduled)
-        self._end(offsets)
+        self._pruning.outdated += self._end(offsets)
         self.cancelled.add_many(offsets)
 
     def give_up(self, offsets: PendingSet) -> PendingSet:
@@ -156,6 +158,7 @@ class Timers(View):
         dropped = pending.to_array()
         self._uncount(dropped, self.rescheduled)
         self.pending.discard_all(pending)
+        self._pruning.outdated += len(pending)
         self.rescheduled = {
             at: due_ms for at, due_ms in self.rescheduled.items() if at not in pending
         }
@@ -177,6 +180,7 @@ class Timers(View):
             due = due.where(mask)
         self._uncount(due.offsets, self.rescheduled)
         self.counts.add_rescheduled(due.due_ms)
+        self._pruning.outdated += due.size
         self.rescheduled.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
         self._unconfirmed.discard_many(due.offsets)
@@ -344,6 +348,11 @@ class Timers(View):
             self._unconfirmed.discard_many((self._valid(due) if self.rescheduled else due).offsets)
 
     @property
+    def is_pruning(self) -> bool:
+        """Whether further checkpoints are needed to remove outdated timers from the store."""
+        return self._pruning.next_key is not None
+
+    @property
     def has_capacity(self) -> bool:
         """Whether the wheel is low on timers and more remain to be loaded."""
         return self.horizon_ms is not None and len(self.wheel) < self._low_mark
@@ -384,6 +393,7 @@ class Timers(View):
         self.rescheduled = _decode_rescheduled(self._stored(_RESCHEDULED_KEY))
         kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
+        self._pruning.load()
         self.horizon_ms = BEGINNING_MS
 
     def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
@@ -424,8 +434,11 @@ class Timers(View):
         ]
         unfired_ms = self._unfired_ms()
         since_ms = NEVER_MS if unfired_ms is None else unfired_ms
-        puts = chain(head, ended, self._slices.begin_checkpoint(cut.lsn, since_ms), counts)
-        return Changes(puts, spent, [stale_rows(unfired_ms)])
+        pending = self.pending.copy()
+        pruned = self._pruning.begin_checkpoint(pending, self.rescheduled)
+        rows = self._slices.begin_checkpoint(cut.lsn, since_ms, pending)
+        puts = chain(head, ended, pruned.puts, rows, counts)
+        return Changes(puts, chain(spent, pruned.deletes), [stale_rows(unfired_ms)])
 
     def end_checkpoint(self) -> None:
         """Free the in-memory copies of the timers that the checkpoint has saved."""
