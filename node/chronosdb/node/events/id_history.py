@@ -69,11 +69,13 @@ def first_unsettled(leader: Partition) -> int:
     return max(first, min((group.cursor.low for group in groups.values()), default=0))
 
 
-async def unfinished_among(leader: Partition, offsets: Iterable[int]) -> list[Unfinished]:
+async def unfinished_among(
+    leader: Partition, offsets: Iterable[int], may_run: Callable[[int], bool] = lambda _: False
+) -> list[Unfinished]:
     """Describe those of some fired events that have not ended in every group."""
     firings = await leader.firings(offsets)
     positions = {offset: one.position for offset, one in firings.items()}
-    return await _unfinished(leader, positions, lambda _: False)
+    return await _unfinished(leader, positions, may_run)
 
 
 async def unfinished_before_each(

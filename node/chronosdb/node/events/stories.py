@@ -311,8 +311,8 @@ def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
 async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:
     """Return the positions of waiting retries with these ids, which the index may not lead to.
 
-    Only the newest event of an id is indexed, and only for the dedup window. The oldest retries are
-    therefore read, and all if an event may have been replaced.
+    A lookup finds only the newest event of an id. The oldest retries are therefore read, and all
+    if an event may have been replaced.
     """
     if not ids:
         return []

@@ -79,15 +79,12 @@ class Withdrawer:
         user = request.user if isinstance(request, m.WithdrawRunning) else None
         cancel = partial(leader.change, message_id, None, key=request.key)
         outcome: Outcome = await await_callback_in_time(cancel)
-        if (
-            outcome == "already_fired"
-            and (found := await leader.read(leader.find, message_id)) is not None
-        ):
-            outcome = await self.withdraw_at(leader, found.offset, retries=retries, user=user)
-        [newest] = await leader.offsets_of([message_id])
+        [newest] = await leader.read(leader.newest, [message_id])
         if newest is None:
             return m.Changed(NO_REQUEST, outcome)
-        [events] = await self.earlier(leader, [newest], with_expired=user is not None)
+        if outcome == "already_fired" and leader.may_show(newest):
+            outcome = await self.withdraw_at(leader, newest, retries=retries, user=user)
+        [events] = await self._others(leader, [(message_id, newest)], with_expired=user is not None)
         positions = [one.position for one in events if is_named_by(one.key, request.key)]
         for own in _nearby(leader, positions):
             plan = await self._withdraw(leader, own, {}, retries=retries, stopped_by=user)
@@ -102,6 +99,19 @@ class Withdrawer:
         return await id_history.unfinished_before_each(
             leader, newest, may_run, with_expired=with_expired
         )
+
+    async def _others(
+        self, leader: Partition, newest: list[tuple[bytes, int]], *, with_expired: bool = False
+    ) -> list[list[id_history.Unfinished]]:
+        """Do as `earlier` for pairs of id and offset, and add those from before the dedup window."""
+        histories = await self.earlier(leader, [at for _, at in newest], with_expired=with_expired)
+        old = await leader.read(leader.events.old_offsets, [one for one, _ in newest])
+        may_run = partial(self._may_run, leader)
+        for (_, offset), events, offsets in zip(newest, histories, old, strict=True):
+            if further := set(offsets) - {offset, *(one.offset for one in events)}:
+                found = await id_history.unfinished_among(leader, further, may_run)
+                events.extend(one for one in found if with_expired or not one.is_expired)
+        return histories
 
     def _may_run(self, leader: Partition, position: int) -> bool:
         """Tell whether a consumer may hold an event: here, from before a split, or unknown to us."""
@@ -135,12 +145,12 @@ class Withdrawer:
         outcomes: list[Outcome] = await await_callback_in_time(partial(_cancel_all, leader, names))
         if not request.queued:
             return m.CancelledMany(NO_REQUEST, list(outcomes))
-        offsets = await leader.offsets_of([message_id for message_id, _ in names])
+        offsets = await leader.read(leader.newest, [message_id for message_id, _ in names])
         newest = {i: offset for i, offset in enumerate(offsets) if offset is not None}
         fired = {i: offset for i, offset in newest.items() if outcomes[i] == "already_fired"}
         firings = await leader.firings(fired.values())
         own = [(i, firings[offset].position) for i, offset in fired.items() if offset in firings]
-        histories = await self.earlier(leader, list(newest.values()))
+        histories = await self._others(leader, [(names[i][0], at) for i, at in newest.items()])
         earlier = [
             (i, event.position)
             for i, events in zip(newest, histories, strict=True)

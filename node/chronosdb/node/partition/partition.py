@@ -691,23 +691,29 @@ class Partition:
         """Return the stored results that exist for these ids. Call through `read`."""
         return self._state.results.get_many(result_ids)
 
+    def newest(self, ids: Sequence[bytes]) -> list[int | None]:
+        """Return the offset of each id's event in the dedup window, or of its latest unfinished one.
+
+        Call this through `read`.
+        """
+        known = self._state.dedup.find(ids) or [None] * len(ids)
+        if unknown := [i for i, at in enumerate(known) if at is None]:
+            old = self.events.old_offsets([ids[i] for i in unknown])
+            for i, offsets in zip(unknown, old, strict=True):
+                known[i] = offsets[0] if offsets else None
+        return known
+
     def find(self, message_id: bytes) -> Found | None:
-        """Look up the event with this id, inside the dedup window. An erased one is not found.
+        """Look up the `newest` event with this id. An erased one is not found.
 
         This may read the store, so call it through `read`.
         """
-        known = self._state.dedup.find([message_id])
-        if known is None or known[0] is None or not self._state.may_show(known[0]):
-            return None
-        offset = known[0]
-        return Found(
-            event_state(self._state.timers, offset), offset, self._state.timers.due_of(offset)
-        )
+        return self.find_many([message_id]).get(0)
 
     def find_many(self, ids: Sequence[bytes]) -> dict[int, Found]:
         """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
         state = self._state
-        known = enumerate(state.dedup.find(ids) or ())
+        known = enumerate(self.newest(ids))
         offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
         moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
         return {

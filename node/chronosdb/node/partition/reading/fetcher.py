@@ -12,6 +12,7 @@ import trio
 
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.reading.key_search import find_key
+from chronosdb.node.partition.reading.old_search import OldSearch
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.erased import hide_in_pages, hide_in_slices
@@ -44,6 +45,7 @@ class Fetcher:
         self._threads = threads
         self._state = state
         self._lookup = Lookup(state.index)
+        self._old = OldSearch(state)
         self._closed = False
         self.resources = resources
         self.cached = CachedRecords(resources.cache, log_id)
@@ -202,6 +204,13 @@ class Fetcher:
         published with. It includes deleted events, and now and then one with another key.
         """
         return await find_key(self._state, self.in_thread, key, first_offset)
+
+    def old_offsets(self, ids: Sequence[bytes]) -> list[list[int]]:
+        """Return each id's unfinished events from before the dedup window, the latest first.
+
+        Some from within the window may be included. Call this in an attempt; see `loop_reads`.
+        """
+        return self._old.find(ids, self.in_thread)
 
     def _keep(self, reader: EventReader) -> None:
         """Cache the log records that `reader` read last, since the next read often needs them."""

@@ -18,6 +18,8 @@ class Cut(NamedTuple):
     expired_offset: int = 0
     #: Where the dedup window begins.
     window_lsn: int = 0
+    #: Whether expired ids must stay stored, because lookups of unfinished events need them.
+    keeps_ids: bool = False
 
 
 class Changes(NamedTuple):

@@ -172,7 +172,10 @@ class DedupIndex(View):
         catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
         spans, self._passed_spans = self.endings.begin_checkpoint(cut.window_lsn)
         start = max(cut.expired_offset, catalog.retained_from)
-        self._next = _Saved(catalog, self._retained(start), {})
+        retained = self._retained(catalog.retained_from if cut.keeps_ids else start)
+        if cut.keeps_ids:
+            retained.older.add_all(self._saved.retained.older)
+        self._next = _Saved(catalog, retained, {})
         puts = chain(self._rows(self._moved()), ((_ENDINGS + key, value) for key, value in spans))
         return Changes(puts, self._garbage())
 

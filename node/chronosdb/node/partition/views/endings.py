@@ -42,6 +42,8 @@ class Endings:
         self._fresh: list[_Span] = []
         self._saved = PendingSet()
         self._window_lsn = 0
+        #: The highest start that the window has had.
+        self.furthest_lsn = 0
         self._rewind()
 
     def _rewind(self) -> None:
@@ -84,6 +86,7 @@ class Endings:
         They are deleted only by the next checkpoint. Until then, the window may move back again.
         """
         self._window_lsn = window_lsn
+        self.furthest_lsn = max(self.furthest_lsn, window_lsn)
         if self._passed_lsns and self._passed_lsns[-1] >= window_lsn:
             self._rewind()
         if window_lsn <= self._next_lsn or not len(self._saved):

@@ -38,6 +38,7 @@ from chronosdb.node.partition.views.groups import Groups
 from chronosdb.node.partition.views.hidden import HiddenEvents
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
+from chronosdb.node.partition.views.old_events import OldEvents
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
@@ -71,6 +72,8 @@ _VIEWS_VERSION: Final = 12
 _CONVERTIBLE_VERSION: Final = 10
 #: Obsolete keys are deleted in batches, because a batch holds about 100 bytes per key in memory.
 _DELETES_PER_BATCH: Final = 10_000
+#: An unfinished event is indexed this long before it leaves the dedup window.
+_INDEX_AHEAD_MS: Final = 3_600_000
 
 
 class _Meta(msgspec.Struct, frozen=True, array_like=True):
@@ -130,6 +133,7 @@ class PartitionState:
         "is_rebuilt",
         "kept",
         "keys",
+        "old",
         "outbox",
         "outcomes",
         "producers",
@@ -186,6 +190,7 @@ class PartitionState:
         self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
         self.index = EventIndex(log, lambda: hidden.offsets)
+        self.old = add(b"old:", lambda rows: OldEvents(rows, self.groups, self.index, self.carried))
         self._dedup_expiry = DedupExpiry(log, self.results)
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
@@ -432,6 +437,16 @@ class PartitionState:
         """The LSN up to which expired message ids have been deleted or are being deleted."""
         return self._dedup_expiry.reached.lsn
 
+    @property
+    def forgotten_lsn(self) -> int:
+        """The LSN before which the dedup index may no longer know the events that fired."""
+        return min(max(self.dedup_expired_lsn, self.dedup.endings.furthest_lsn), self.applied_lsn)
+
+    @property
+    def has_chores(self) -> bool:
+        """Whether a view needs another checkpoint even if nothing is written."""
+        return self.old.has_work or self.timers.is_pruning
+
     def drop_old_outboxes(self) -> None:
         """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
         if self.outbox.is_used:
@@ -498,8 +513,30 @@ class PartitionState:
         if self._window_ms is not None:
             # Use applied records only: another leader may truncate the rest.
             window = self.window_at(min(self.applied_clock_ms, self.retention_ms), self._window_ms)
+        self._plan_old_events(window)
         self.dedup.endings.slide(window.lsn)
         return window
+
+    def _plan_old_events(self, window: Place) -> None:
+        """Have the checkpoint index the unfinished events that will soon leave the dedup window."""
+        lsn = max(window.lsn, self.forgotten_lsn)
+        if not self.old.may_precede(lsn):
+            self.old.plan(0)
+            return
+        if self._window_ms is not None:
+            shorter_ms = self._window_ms - min(self._window_ms // 2, _INDEX_AHEAD_MS)
+            lsn = max(lsn, self.window_at(self.applied_clock_ms, shorter_ms).lsn)
+        reads = CURRENT.reads
+        kept: list[int] = [] if reads is None else reads.setdefault(self.old, [])
+
+        def read() -> None:
+            kept.append(self.old.position_at(min(lsn, self.applied_lsn)))
+
+        if reads is None:
+            read()
+        elif not kept:
+            self._watch.read(read)
+        self.old.plan(kept[0])
 
     def begin_checkpoint(self, prepared: Place | None = None) -> Checkpoint:
         """Take a consistent snapshot of the partition's state, for another thread to write.
@@ -524,7 +561,7 @@ class PartitionState:
             min(self.applied_lsn, self._log.synced_lsn),
         )
         first = self._log.segments()[0].start.position
-        cut = Cut(self.applied_lsn, first, reached.offset, window.lsn)
+        cut = Cut(self.applied_lsn, first, reached.offset, window.lsn, self.old.is_behind)
         changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
         changes.append((_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])))
         forgotten = map(_RESULTS.__add__, forgotten)

@@ -101,13 +101,14 @@ class ChangeProposal:
     def _offset(self, staging: Staging) -> int | None:
         """Look up the offset of the event to change by its message id; None if not found.
 
-        Expired ids that are still stored are searched too. A late or retried request then learns
-        that the event has fired or was cancelled, instead of getting "not_found".
+        Beyond the dedup window, this finds unfinished events, and expired ids that are still stored.
+        A late or retried request then learns that the event has fired or was cancelled.
         """
         known = staging.find([self._message_id])
         if known is not None and known[0] is not None:
             return known[0]
-        return staging.state.dedup.last(self._message_id)
+        [old] = staging.events.old_offsets([self._message_id])
+        return old[0] if old else staging.state.dedup.last(self._message_id)
 
     def _may_find(self, staging: Staging, offset: int) -> bool:
         """Tell whether the request may see the event: it is not erased, and the key matches."""

@@ -20,6 +20,7 @@ from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord
@@ -27,6 +28,7 @@ from chronosdb.wal import CorruptRecord
 logger = logging.getLogger(__name__)
 
 _FULL_DISK_PAUSE_S: Final = 1.0
+_CHORE_PAUSE_MS: Final = 1000
 #: How often a checkpoint that waits for its turn checks whether it has become urgent.
 _TURN_WAIT_S: Final = 5.0
 #: After a background checkpoint, the next waits this many times as long as it took, up to the
@@ -81,6 +83,7 @@ class Checkpointer:
         self.saving = trio.Lock()
         #: Called just before the snapshot is taken.
         self.before: Callable[[], None] = lambda: None
+        state.old.on_unsaved = weakly(self._save_soon)
 
     @property
     def is_lagging(self) -> bool:
@@ -168,6 +171,14 @@ class Checkpointer:
                 self._changed.set()
                 raise
         self._timings.add(trio.current_time() - began_s)
+        if self._state.has_chores:
+            self._save_soon()
+
+    def _save_soon(self) -> None:
+        """Schedule a checkpoint for a view that does its work in steps."""
+        since_ms = self._env.clock.now_ms() - max(0, self._interval_ms - _CHORE_PAUSE_MS)
+        self._changed_ms = min(since_ms, self._changed_ms or since_ms)
+        self._changed.set()
 
     def _prepare(self) -> Place:
         """Make the reads that the snapshot needs. This is an attempt, which may be repeated."""

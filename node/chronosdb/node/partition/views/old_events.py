@@ -1,0 +1,249 @@
+"""Finds by id the *old* events: those that fired before the dedup window, and are still unfinished.
+
+The dedup index forgets their ids, so that a publish can use them again. Lookups and cancels must
+find them for as long as some group has not settled them (guarantee I38).
+
+Shortly before such an event leaves the window, a checkpoint reads it and stores an *entry*: the
+digest of its id, its position and its offset. An entry stays true for ever, and lookups skip those
+of finished events. Because entries come from the log, they also cover the events that a reset has
+made unfinished again. While all groups keep up, nothing is read or stored.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+from xxhash import xxh3_128_digest
+
+from chronosdb.node.partition.index.event_index import EventIndex
+from chronosdb.node.partition.index.lookup import Lookup
+from chronosdb.node.partition.stored.carry_index import CarryIndex
+from chronosdb.node.partition.stored.reader import EventReader
+from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.node.partition.views.groups import Groups
+from chronosdb.sched import PendingSet, RunSet
+from chronosdb.wal import CorruptRecord, KeyValue, OutOfFiles, OutOfRange
+
+#: The position is inverted, so that an id's newest event comes first.
+_ENTRY: Final = struct.Struct(">16sqq")
+_ENTRIES: Final = b"id:"
+_STATE_KEY: Final = b"state"
+#: The events that lookups may read between two checkpoints. A checkpoint reads as many, and one
+#: more for each event that has fired since the last.
+_STEP: Final = 16_384
+_READ_EVENTS: Final = 1024
+_READ_BYTES: Final = 1024 * 1024
+#: A lookup considers this many stored entries of one id.
+_PER_ID_MAX: Final = 4096
+
+_decode_state: Final = msgspec.msgpack.Decoder(tuple[bytes, bytes | None]).decode
+
+
+class OldEvent(NamedTuple):
+    """The place of an old event."""
+
+    position: int
+    offset: int
+
+
+class OldEvents(View):
+    """The entries of one partition."""
+
+    def __init__(
+        self, store: KeyValue, groups: Groups, index: EventIndex, carried: CarryIndex
+    ) -> None:
+        self._store = store
+        self._entries = store.namespaced(_ENTRIES)
+        self._groups = groups
+        self._index = index
+        self._carried = carried
+        #: Asks for a checkpoint.
+        self.on_unsaved: Callable[[], None] = lambda: None
+        self.clear()
+
+    def clear(self) -> None:
+        #: The positions whose entries are stored, and those that the next checkpoint adds.
+        self._saved = PendingSet()
+        self._planned = PendingSet()
+        #: The entries that lookups have read since the last checkpoint, and their positions.
+        self._recent = b""
+        self._recent_positions = PendingSet()
+        #: Those that the running checkpoint frees.
+        self._dropped = PendingSet()
+        #: By a group's name and incarnation: the position below which it needs no further entry.
+        self._complete: dict[tuple[str, int], int] = {}
+        #: While the entries of finished events are being deleted: the next one to look at.
+        self._sweep_from: bytes | None = None
+        self._seen_position = self._index.log.next_position
+        #: Whether entries will still be missing after the planned checkpoint.
+        self.is_behind = False
+
+    def load(self, _lsn: int, /) -> None:
+        if (raw := self._store.get(_STATE_KEY)) is not None:
+            saved, self._sweep_from = _decode_state(raw)
+            self._saved = PendingSet.from_bytes(saved)
+
+    @property
+    def has_work(self) -> bool:
+        """Whether another checkpoint is needed even if nothing is written."""
+        return self.is_behind or self._sweep_from is not None
+
+    def may_precede(self, lsn: int) -> bool:
+        """Tell without a read whether an unfinished event may have fired before `lsn`."""
+        log = self._index.log
+        lows = (group.cursor.low for group in self._groups.values())
+        return lsn > log.start_lsn and any(low < log.next_position for low in lows)
+
+    def position_at(self, lsn: int) -> int:
+        """Return the position of the first event that fired from `lsn` on. Does blocking I/O."""
+        with suppress(OutOfRange):
+            return self._index.log.point(lsn).position
+        return 0
+
+    def find(self, message_id: bytes) -> list[OldEvent]:
+        """Return the unfinished events that have an entry with this id, the latest first."""
+        if not (self._saved or self._recent):
+            return []
+        digest = xxh3_128_digest(message_id)
+        rows = self._entries.scan(digest, digest + b"\xff" * 16) if self._saved else ()
+        entries = {key for key, _ in islice(rows, _PER_ID_MAX)}
+        at = -1
+        while (at := self._recent.find(digest, at + 1)) >= 0:
+            entries.add(self._recent[at : at + _ENTRY.size])
+        first = self._first_position()
+        cursors = [group.cursor for group in self._groups.values()]
+        return [
+            one
+            for one in map(_event_of, sorted(entries))
+            if one.position >= first and not all(c.is_settled(one.position) for c in cursors)
+        ]
+
+    def unread(self, stop: int) -> tuple[PendingSet, bool]:
+        """Return the positions below `stop` that a lookup must `read`, and whether more are left."""
+        known = self._recent_positions
+        return self._missing(stop, max(0, _STEP - len(known)), known)
+
+    def remember(self, positions: PendingSet, entries: list[bytes]) -> None:
+        """Keep what a lookup has read until the next checkpoint."""
+        self._recent += b"".join(entries)
+        self._recent_positions.add_all(positions)
+        self.on_unsaved()
+
+    def read(self, positions: PendingSet) -> list[bytes]:
+        """Build the entries of some events. Does blocking I/O, in any thread.
+
+        Events that cannot be read are left out. Their delivery and the scrubber report that.
+        """
+        reader = EventReader(self._index.log, self._carried)
+        lookup = Lookup(self._index)
+        entries: list[bytes] = []
+        start = 0
+        while some := positions.following(start, _READ_EVENTS):
+            runs = RunSet()
+            runs.add_many(np.array(some, np.int64))
+            start = some[0] + 1
+            with suppress(OutOfRange, CorruptRecord):
+                offsets = reader.fired(runs).offsets
+                pages = lookup.read(reader, offsets, _READ_BYTES)
+                ids = [one for page in pages for one in page.batch.ids()]
+                inverted = (~position for position in some)
+                entries += map(_ENTRY.pack, map(xxh3_128_digest, ids), inverted, offsets.tolist())
+                start = some[len(ids) - 1] + 1
+        return entries
+
+    def plan(self, stop: int) -> None:
+        """Choose the events below position `stop` whose entries the next checkpoint stores."""
+        fired = max(0, self._index.log.next_position - self._seen_position)
+        self._planned, self.is_behind = self._missing(stop, _STEP + fired, PendingSet())
+
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
+        """Store the planned entries. Once most stored ones are of finished events, delete those."""
+        self._seen_position = self._index.log.next_position
+        self._dropped = self._recent_positions.copy()
+        if self._sweep_from is None and (last := self._saved.max()) is not None:
+            cursors = [group.cursor for group in self._groups.values()]
+            first = self._first_position()
+            if len(self._saved) > 2 * sum(one.lag(last + 1) - one.lag(first) for one in cursors):
+                spans = [span for one in cursors for span in one.unsettled_spans(first, last + 1)]
+                self._saved.keep_all(_set_of(spans))
+                self._sweep_from = b""
+        if not self._planned and self._sweep_from is None:
+            return Changes()
+        finished: list[bytes] = []
+        return Changes(self._rows(self._saved.copy(), finished), finished)
+
+    def end_checkpoint(self) -> None:
+        self._saved.add_all(self._planned)
+        self._planned = PendingSet()
+        self._recent_positions.discard_all(self._dropped)
+        # Lookups can read further events during a checkpoint, and those are kept until the next.
+        self._recent = b"".join(
+            _ENTRY.pack(*entry)
+            for entry in _ENTRY.iter_unpack(self._recent)
+            if ~entry[1] in self._recent_positions
+        )
+
+    def _rows(self, kept: PendingSet, finished: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield a checkpoint's rows, and fill `finished` with the keys to delete. Blocking I/O."""
+        try:
+            yield from ((_ENTRIES + entry, b"") for entry in self.read(self._planned))
+        except OutOfFiles:
+            self._planned = PendingSet()
+            self.is_behind = True
+        kept.add_all(self._planned)
+        if self._sweep_from is not None:
+            limit = 4 * max(_STEP, len(self._planned))
+            keys = [key for key, _ in islice(self._entries.scan(self._sweep_from), limit)]
+            finished += (_ENTRIES + key for key in keys if _event_of(key).position not in kept)
+            self._sweep_from = keys[-1] if len(keys) == limit else None
+        yield _STATE_KEY, msgspec.msgpack.encode((kept.to_bytes(), self._sweep_from))
+
+    def _missing(self, stop: int, limit: int, known: PendingSet) -> tuple[PendingSet, bool]:
+        """Return up to `limit` unfinished positions without an entry, and whether more are left.
+
+        The group that lacks the fewest comes first, so that an abandoned one delays no other.
+        """
+        lacking = []
+        complete = {}
+        for name, group in self._groups.items():
+            key = name, group.since_ms
+            start = self._complete.get(key, 0)
+            if max(start, group.cursor.low) < stop:
+                first = max(start, self._first_position())
+                positions = _set_of(group.cursor.unsettled_spans(first, max(first, stop)))
+                positions.discard_all(self._saved)
+                start = stop if (lowest := positions.min()) is None else lowest
+                positions.discard_all(known)
+                lacking.append(positions)
+            if start:
+                complete[key] = start
+        self._complete = complete
+        chosen = PendingSet()
+        for positions in sorted(lacking, key=len):
+            positions.discard_all(chosen)
+            if len(positions) > (room := limit - len(chosen)):
+                chosen.add_all(positions.between(0, positions.nth(room)))
+                return chosen, True
+            chosen.add_all(positions)
+        return chosen, False
+
+    def _first_position(self) -> int:
+        return self._index.log.segments()[0].start.position
+
+
+def _event_of(entry: bytes) -> OldEvent:
+    _, inverted, offset = _ENTRY.unpack(entry)
+    return OldEvent(~inverted, offset)
+
+
+def _set_of(runs: list[tuple[int, int]]) -> PendingSet:
+    positions = PendingSet()
+    for run in runs:
+        positions.add_range(*run)
+    return positions
