@@ -234,6 +234,20 @@ groups:
           severity: info
         annotations:
           summary: "The loss of one machine or rack would stop something. `chronos cluster status` names it."
+      - alert: ChronosDBTokenExpiring
+        expr: max without (instance, worker) (chronosdb_token_expiring) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A user's token will soon expire. `chronos cluster status` names the user."
+      - alert: ChronosDBScheduleSkipping
+        expr: max without (instance, worker) (chronosdb_schedule_skipping) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "A schedule keeps skipping. `chronos cluster status` names the group that blocks it."
       - alert: ChronosDBSlowFsync
         expr: histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

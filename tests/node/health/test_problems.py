@@ -144,7 +144,7 @@ async def test_unhandled_dead_letters_pin_their_log(clock):
         for n in range(12):
             await client.publish(event(str(n), None, b"x" * 2000), topic="t.dlq")
         await days(node, client, 4, per_day=0)
-        assert "chronos dlq redrive t`" in (await problems(node))["log_pinned"].message
+        assert "chronos dlq retry t --all`" in (await problems(node))["log_pinned"].message
 
 
 @pytest.mark.parametrize(("topic", "filling"), [({}, ["disk_filling"]), (SHORT, [])])

@@ -13,6 +13,7 @@ import trio
 
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
+from chronosdb.node.api.auth.expiry import token_notices
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka.placing import Placer
@@ -67,8 +68,10 @@ from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.paused_restore import paused_restore_notices
+from chronosdb.node.health.pinned_logs import PinnedLogs
 from chronosdb.node.health.report import Check
 from chronosdb.node.health.silent_members import silent_member_notices
+from chronosdb.node.health.skipping import skipping_notices
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.monitoring.history import Histories
@@ -265,9 +268,7 @@ class Node:
         scheduler = backend.schedules.scheduler
         overview = backend.admin.overview
         scrubber = self._scrubber(mode, overview)
-        self._add_checks(overview, identity, broker, load)
-        overview.add_check(partial(silent_member_notices, backend.consumers))
-        overview.add_check(partial(paused_restore_notices, mode.metadata))
+        self._add_checks(backend, identity, load)
         partition_tasks = self._partition_tasks(mode, backend, opener, server)
         splitting = Participant(
             self._env, mode.metadata, broker, opener, mode.fanout, bytes_per_s=config.catch_up_bytes
@@ -327,9 +328,9 @@ class Node:
             await ended.wait()
             await self._clock_file.save()
 
-    def _add_checks(
-        self, overview: Overview, identity: Identity, broker: Broker, load: LoopLoad
-    ) -> None:
+    def _add_checks(self, backend: Backend, identity: Identity, load: LoopLoad) -> None:
+        overview = backend.admin.overview
+        broker = backend.broker
         overview.busy = load.busy
         for check in self.checks:
             overview.add_check(check)
@@ -341,6 +342,12 @@ class Node:
             overview.add_check(
                 partial(certificate_problems, files, self._env.clock, identity.node_id)
             )
+        overview.add_check(PinnedLogs(broker))
+        overview.add_check(partial(silent_member_notices, backend.consumers))
+        overview.add_check(partial(paused_restore_notices, backend.metadata))
+        overview.add_check(partial(skipping_notices, backend.schedules.scheduler.overlaps))
+        users = backend.accounts, backend.metadata
+        overview.add_check(partial(token_notices, *users, self._env.clock, identity.node_id))
 
     def _report_ready(self, identity: Identity, mode: NodeMode, consumers: Consumers) -> None:
         def disk_fault() -> str:

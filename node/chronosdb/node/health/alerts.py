@@ -81,6 +81,20 @@ _SYMPTOMS: Final = (
         "The loss of one machine or rack would stop something. `chronos cluster status` names it.",
     ),
     Alert(
+        "TokenExpiring",
+        "max without (instance, worker) (chronosdb_token_expiring) > 0",
+        "warning",
+        "15m",
+        "A user's token will soon expire. `chronos cluster status` names the user.",
+    ),
+    Alert(
+        "ScheduleSkipping",
+        "max without (instance, worker) (chronosdb_schedule_skipping) > 0",
+        "warning",
+        "1h",
+        "A schedule keeps skipping. `chronos cluster status` names the group that blocks it.",
+    ),
+    Alert(
         "SlowFsync",
         "histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1",
         "warning",

@@ -184,7 +184,8 @@ def _machine_problems(
         message = (
             f"{'machine' if nodes[1:] else 'node'} {name} does not respond; start it, or replace it:"
             " after the loss of its disk, run `chronos cluster replace` on it, and if it is gone for"
-            f" good, `chronos cluster remove {name} --force`"
+            f" good, `chronos cluster remove {name} --force`, which gives up any data that has no"
+            " other replica"
         )
         yield ProblemKind.NODE_DOWN.problem(message, node=name)
         return
@@ -192,7 +193,10 @@ def _machine_problems(
         if node in missing:
             message = f"node {node.name} does not respond; see its machine's log"
             if is_standalone:
-                message += ". If its files are lost, run `chronos backup restore`"
+                message += (
+                    ". If its files are lost, run `chronos backup restore`, which returns all workers"
+                    " to the time of the backup"
+                )
             elif node is not min(nodes, key=lambda one: start_order(one.name, one.peer_address)):
                 message += (
                     f". If its files are lost, run `chronos cluster remove {node.name} --force`"

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import datetime as dt
-from typing import Final
 
+from chronosdb.node.health.report import expires_soon
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.tls.files import TlsFiles
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
-
-_WARNING_MS: Final = 30 * 86_400_000
-#: Short-lived certificates are renewed automatically, usually with a third of their life left.
-_WARNING_SHARE: Final = 0.2
 
 
 async def certificate_problems(files: TlsFiles, clock: Clock, node: str) -> list[Problem]:
@@ -23,11 +19,10 @@ async def certificate_problems(files: TlsFiles, clock: Clock, node: str) -> list
     now_ms = clock.now_ms()
     subject = f"the TLS certificate of node {node}"
     remedy = f"replace {files.cert} and its key, which needs no restart"
-    warning_ms = min(_WARNING_MS, (current.expires_ms - current.starts_ms) * _WARNING_SHARE)
     found = {}
     if invalidity := current.invalidity(now_ms):
         found[ProblemKind.CERTIFICATE_INVALID] = f"{subject} {invalidity}: {remedy}"
-    elif current.expires_ms - now_ms < warning_ms:
+    elif expires_soon(current.starts_ms, current.expires_ms, now_ms):
         expires = dt.datetime.fromtimestamp(current.expires_ms / 1000, dt.UTC)
         found[ProblemKind.CERTIFICATE_EXPIRING] = (
             f"{subject} expires on {expires:%Y-%m-%d %H:%M} UTC: {remedy}"

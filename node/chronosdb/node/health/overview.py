@@ -21,12 +21,12 @@ from chronosdb.node.health.hot_partition import if_useful
 from chronosdb.node.health.report import (
     Check,
     bounded,
+    notice_metrics,
     problem_metric,
-    redundancy_metric,
     worst_first,
 )
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
@@ -105,10 +105,17 @@ class Overview:
         self._checks.append(check)
 
     async def metrics(self) -> list[Metric]:
-        """Return the cluster's problems, and whether it has a single point of failure, as metrics."""
+        """Return the cluster's problems and notices, and this node's disk space, as metrics."""
         cluster, _ = await self.describe(None)
         problems = cluster.problems or []
-        return [problem_metric(problems), redundancy_metric([*problems, *(cluster.notices or ())])]
+        metrics = [problem_metric(problems), *notice_metrics([*problems, *(cluster.notices or ())])]
+        if (sizes := self._readings.disk_bytes()) is not None:
+            free, logs = sizes
+            metrics += [
+                single_metric("disk_free_bytes", "Free space on the data volume.", free),
+                single_metric("log_bytes", "Size of this node's logs, followers included.", logs),
+            ]
+        return metrics
 
     async def describe(self, topic: str | None) -> tuple[m.ClusterState, list[m.PartitionState]]:
         """Return the cluster's status, and the status of `topic`'s partitions if given.

@@ -5,13 +5,20 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeAlias
 
-from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 
 #: Returns the problems that only this node can see. Runs for every status request and scrape in the cluster.
 Check: TypeAlias = Callable[[], Awaitable[Iterable[Problem]]]
 
+#: The kinds of notices that have a metric of the same name, and an alert.
+TOKEN_EXPIRING: Final = "token_expiring"  # noqa: S105 - not a secret
+SCHEDULE_SKIPPING: Final = "schedule_skipping"
+
+_WARNING_MS: Final = 30 * 86_400_000
+#: Short-lived credentials are renewed automatically, usually with a third of their life left.
+_WARNING_SHARE: Final = 0.2
 PROBLEMS_PER_KIND: Final = 20
 _ITEMS_SHOWN: Final = 5
 _RANKS: Final = {kind.code: rank for rank, kind in enumerate(ProblemKind)}
@@ -42,6 +49,11 @@ def abbreviated(items: Sequence[object]) -> str:
     return f"{shown} and {hidden:,} more" if hidden > 0 else shown
 
 
+def expires_soon(starts_ms: int, expires_ms: int, now_ms: int) -> bool:
+    """Tell whether a certificate or token is still valid, but should be renewed now."""
+    return 0 <= expires_ms - now_ms < min(_WARNING_MS, (expires_ms - starts_ms) * _WARNING_SHARE)
+
+
 def problem_metric(problems: Iterable[Problem]) -> Metric:
     """Build the `chronosdb_problem` gauge: 1 for each kind of problem present, otherwise 0."""
     present = {problem.kind for problem in problems}
@@ -62,12 +74,17 @@ def _problem_metric(is_present: Mapping[str, bool]) -> Metric:
     )
 
 
-def redundancy_metric(findings: Iterable[Problem]) -> Metric:
-    """Build the `chronosdb_single_point_of_failure` gauge from a status's problems and notices."""
-    kind = ProblemKind.SINGLE_POINT_OF_FAILURE.code
-    return Metric(
-        "single_point_of_failure",
-        "1 while the loss of one machine or rack would stop the metadata or a partition.",
-        [],
-        [((), float(any(finding.kind == kind for finding in findings)))],
-    )
+def notice_metrics(findings: Iterable[Problem]) -> list[Metric]:
+    """Build a gauge for each kind of notice that has an alert, from all findings of a status."""
+    present = {finding.kind for finding in findings}
+    conditions = {
+        ProblemKind.SINGLE_POINT_OF_FAILURE.code: (
+            "the loss of one machine or rack would stop the metadata or a partition"
+        ),
+        TOKEN_EXPIRING: "a user's token will soon expire",
+        SCHEDULE_SKIPPING: "a schedule keeps skipping because its last run is unfinished",
+    }
+    return [
+        single_metric(kind, f"1 while {condition}.", float(kind in present))
+        for kind, condition in conditions.items()
+    ]

@@ -33,4 +33,4 @@ def _describe(member: Subscription, held: int) -> str:
     if not member.member or not member.member.isprintable():
         return facts
     command = shlex.join(["chronos", "group", "evict", member.topic, member.group, member.member])
-    return f"{facts}; if the process is frozen or gone, run `{command}`"
+    return f"{facts}; if the process is frozen or gone, run `{command}`, which gives its events to other members"

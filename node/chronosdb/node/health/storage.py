@@ -1,10 +1,9 @@
-"""Finds a node's storage problems: stalls, a full disk, and groups that block retention."""
+"""Finds a node's storage problems: stalls and a full disk."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,10 +16,8 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.node.runtime.pacer import Pacer
-from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.messages import REDRIVE_GROUP, Problem
+from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 from chronosdb.wire.units import format_bytes
 
@@ -32,7 +29,7 @@ _STALLED_S: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class StorageCheck:
-    """A health check for a stalled or full disk, and for groups that block log retention."""
+    """A health check for a stalled or full disk."""
 
     env: Environment
     #: Any directory on the data volume.
@@ -44,11 +41,11 @@ class StorageCheck:
     log_sizes: Callable[[], Iterable[tuple[str, int]]]
 
     async def __call__(self) -> list[Problem]:
-        """Return this node's current disk and log retention problems."""
+        """Return this node's current disk problems."""
         stalls = self._stall() or await self._stalled_partitions()
         waiting = sorted({one.topic for one in self.opener.short_of_space})
         notices = map(_copies_waiting, waiting)
-        return [*stalls, *await self._disk_problems(), *await self._pinned_logs(), *notices]
+        return [*stalls, *await self._disk_problems(), *notices]
 
     def _stall(self) -> list[Problem]:
         watch = self.env.disk_watch
@@ -91,8 +88,8 @@ class StorageCheck:
         ):
             message = (
                 f"the disk is full: {format_bytes(free)} free, and disk_reserve is"
-                f" {format_bytes(reserve)}; enlarge the volume, set a retention or delete topics"
-                " (if `df` shows room, check `df -i` and quotas)"
+                f" {format_bytes(reserve)}; enlarge the volume, or set a retention, which deletes"
+                " only what every group has finished (if `df` shows room, check `df -i` and quotas)"
             )
             return [ProblemKind.DISK_FULL.problem(message)]
         sizes = Counter[str]()
@@ -119,19 +116,6 @@ class StorageCheck:
             self.opener.defaults.retention, topic, info.settings
         )
 
-    async def _pinned_logs(self) -> list[Problem]:
-        pinned = Counter[tuple[str, str | None]]()
-        pacer = Pacer()
-        now_ms = self.env.clock.now_ms()
-        for partition in self.partition_manager.open_partitions():
-            with suppress(ReadNeeded):  # Status must not wait for the disk that it reports on.
-                for group, nbytes in try_read(partition.trimmer.pinned_bytes, now_ms).items():
-                    pinned[partition.id.topic, group] += nbytes
-                if nbytes := try_read(partition.trimmer.window_bytes, now_ms):
-                    pinned[partition.id.topic, None] += nbytes
-            await pacer.step()
-        return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]
-
 
 def waiting_metric(watch: DiskWatch) -> Metric:
     """Build the gauge that shows a hung write, which no histogram of finished writes can."""
@@ -147,19 +131,3 @@ def _copies_waiting(topic: str) -> Problem:
         " is too full to rewrite a segment; free some space, or enlarge the volume"
     )
     return Problem("copies_waiting", NOTICE, "", topic, message)
-
-
-def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:
-    named = ""
-    if group is None:
-        cause = "the dedup window pins"
-        remedy = f"shorten it with `chronos topic update {topic} --set dedup_window_ms=DURATION`"
-    elif group == REDRIVE_GROUP:
-        cause = "unhandled dead letters pin"
-        remedy = f"run `chronos dlq redrive {topic.removesuffix(SUFFIX)}`, or purge them"
-    else:
-        named = group
-        cause = f"group {group} pins"
-        remedy = f"start or resume its consumers, or run `chronos group delete {topic} {group}`"
-    message = f"{cause} {format_bytes(nbytes)} of topic {topic} past its retention; {remedy}"
-    return ProblemKind.LOG_PINNED.problem(message, topic=topic, group=named)

@@ -390,6 +390,8 @@ class RunsChecked(Message, frozen=True, array_like=True, tag=291):
     """Why each of the events is unfinished, by id. Finished and unknown events are left out."""
 
     unfinished: dict[str, str]
+    #: By id, the group that it waits for, if any.
+    groups: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):

@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -23,8 +24,9 @@ from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.peers.fanout_messages import CheckRuns, RunsChecked
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.node.schedules.agenda import STEP
-from chronosdb.node.schedules.schedule import Plan
+from chronosdb.node.schedules.schedule import Plan, occurrence_of, spec_of
 from chronosdb.raft import RecordRuns
 from chronosdb.raft.limits import SCHEDULE_MARKS_MAX
 from chronosdb.wal import OutOfRange, WalError
@@ -35,6 +37,22 @@ _SCAN: Final = 4096
 #: A topic that a schedule has left may have lost its consumers. After this time, the run there counts
 #: as expired: it holds the schedule only while its group is at work.
 _LEFT_BEHIND_MS: Final = 3_600_000
+#: A schedule counts as blocked once one run has outlasted this many further occurrences.
+_SKIPS_MIN: Final = 2
+#: How long a status waits to learn whether such runs have finished since.
+_RECHECK_S: Final = 0.3
+
+
+class Blocked(NamedTuple):
+    """A schedule that has skipped occurrences, and the run that it waits for."""
+
+    name: str
+    run_id: str
+    topic: str
+    #: Empty if the topic has no group, or if the partition's leader is older than 0.9.0.
+    group: str
+    why: str
+    skips: int
 
 
 class Overlaps:
@@ -44,7 +62,58 @@ class Overlaps:
         self._env = env
         self._metadata = metadata
         self._broker = broker
+        #: By name, the schedules whose last occurrence this node has skipped.
+        self._blocked: dict[str, Blocked] = {}
+        self._tidy_at = 0
         broker.router.serve(CheckRuns, self._check, INTERNAL)
+
+    async def blocked(self, recheck: int) -> list[Blocked]:
+        """List the schedules that keep skipping. Ask again about the runs of the first `recheck`."""
+
+        def listed() -> list[Blocked]:
+            return [one for one in self._blocked.values() if one.skips >= _SKIPS_MIN]
+
+        async def ask(plan: Plan) -> None:
+            request = CheckRuns(*self._place_of_last_run(plan), [plan.info.run_id])
+            with suppress(ChronosError):
+                if not (await self._broker.router.call(request)).unfinished:
+                    self._blocked.pop(plan.info.name, None)
+
+        self._tidy()
+        if plans := [Plan(self._metadata.view.schedules[one.name]) for one in listed()[:recheck]]:
+            with trio.move_on_after(_RECHECK_S):
+                await run_each(plans, ask, recheck)
+        return listed()
+
+    def _tidy(self) -> None:
+        """Forget the schedules that were deleted or paused, have run again, or may overlap now."""
+        schedules = self._metadata.view.schedules
+        self._blocked = {
+            name: one
+            for name, one in self._blocked.items()
+            if self._metadata.is_leader
+            and (info := schedules.get(name)) is not None
+            and info.run_id == one.run_id
+            and not info.paused
+            and spec_of(info).skip_overlap
+        }
+        self._tidy_at = 2 * len(self._blocked)
+
+    def _note_skip(self, plan: Plan, skipped_id: bytes, group: str, why: str) -> None:
+        """Count a skipped occurrence. A refused trigger is none."""
+        info = plan.info
+        if (skipped_ms := occurrence_of(skipped_id.decode())) is None:
+            return
+        last = self._blocked.get(info.name)
+        skips = last.skips + 1 if last is not None and last.run_id == info.run_id else 1
+        # An earlier scheduler may have skipped the occurrences between the two.
+        run_ms = occurrence_of(info.run_id)
+        if run_ms is not None and (plan.first_after(run_ms) or math.inf) < skipped_ms:
+            skips = max(skips, _SKIPS_MIN)
+        topic = info.run_topic or info.topic
+        self._blocked[info.name] = Blocked(info.name, info.run_id, topic, group, why, skips)
+        if len(self._blocked) > self._tidy_at:
+            self._tidy()
 
     async def admit(self, runs: Mapping[Plan, bytes]) -> dict[Plan, str | ChronosError]:
         """Record each event id as its schedule's latest run, unless the previous is unfinished.
@@ -89,6 +158,8 @@ class Overlaps:
         if previous:
             reply = await self._broker.router.call(CheckRuns(topic, index, list(previous)))
             refused = {previous[i]: f"its run {i} {why}" for i, why in reply.unfinished.items()}
+            for plan, why in refused.items():
+                self._note_skip(plan, runs[plan], reply.groups.get(plan.info.run_id, ""), why)
         admitted = {
             runs[plan].decode(): plan.partition_of(
                 runs[plan], self._broker.topic(plan.info.topic).partitions
@@ -110,7 +181,7 @@ class Overlaps:
                 unfinished[message_id] = why
             if number % STEP == 0:
                 await trio.lowlevel.checkpoint()
-        return RunsChecked(unfinished)
+        return RunsChecked(unfinished, search.groups)
 
 
 class _Search:
@@ -122,6 +193,8 @@ class _Search:
         self._fired_since = cache(partition.start_position)
         #: By offset, for all events that were read so far.
         self._positions: dict[int, int] = {}
+        #: By id, a group that has not settled the event.
+        self.groups: dict[str, str] = {}
 
     async def why_unfinished(self, message_id: bytes, until_ms: float) -> str:
         """Return what an event waits for, or "" if it is finished, cancelled or gone.
@@ -160,6 +233,7 @@ class _Search:
             # An expired event stays unsettled until the group has a member again.
             progress = partition.deliveries.progress(name) if expired else None
             if not group.cursor.is_settled(position) and (progress is None or progress.leased):
+                self.groups[batch.message_id(row).decode()] = name
                 return f"is unfinished in group {name!r}"
         return ""
 

@@ -224,3 +224,9 @@ def catch_up_of(spec: m.ScheduleSpec) -> CatchUp:
                 f"catch_up is {other!r}: it must be 'all', 'latest', 'none', or a maximum age of up to"
                 f" {_CATCH_UP_MAX_MS} ms"
             )
+
+
+def occurrence_of(message_id: str) -> int | None:
+    """Return the time in an id that `Plan.message_id` has made, or None for that of a trigger."""
+    _, generation, occurrence = message_id.split("/")
+    return int(occurrence) if generation.isdecimal() else None

@@ -17,8 +17,8 @@ from chronosdb.wal import CorruptRecord, DiskFull, LogClosed, OutOfRange
 logger = logging.getLogger(__name__)
 
 _REMEDY: Final = (
-    "no replica could repair it: start a node that has an intact replica or restore a backup,"
-    " and check the disk"
+    "no replica could repair it: start a node that has an intact replica, and check the disk; as a"
+    " last resort, restore a backup, which lacks everything written after it"
 )
 
 

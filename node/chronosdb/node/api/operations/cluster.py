@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from chronosdb.node.api.access import (
+    ACCOUNTS,
     Action,
     Kind,
     Permission,
@@ -22,6 +23,7 @@ from chronosdb.node.api.resources import (
 )
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.controls import in_force
+from chronosdb.node.health.report import TOKEN_EXPIRING
 from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.raft import ResumeRestore
@@ -93,6 +95,11 @@ class ClusterOperations(BaseSession):
             problems = [p if p.topic else replace(p, message=hidden) for p in problems]
             names_topics = ProblemKind.SINGLE_POINT_OF_FAILURE.code
             notices = [replace(n, message=hidden) if n.kind == names_topics else n for n in notices]
+        if not self.policy.allows(self.principal, Permission(Action.ADMINISTER, ACCOUNTS)):
+            hidden = "a user's token will soon expire; the details need the role admin"
+            notices = [
+                replace(n, message=hidden) if n.kind == TOKEN_EXPIRING else n for n in notices
+            ]
         cluster = replace(cluster, problems=problems, notices=notices)
         return m.ClusterReply(NO_REQUEST, cluster, partitions)
 
