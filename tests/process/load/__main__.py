@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import json
+import logging
 import shlex
 import signal
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
+import trio
+from click.core import ParameterSource
 from rich.console import Console
 
 from tests.process.load.display import workplace
 from tests.process.load.faults import FAULTS, Fault
 from tests.process.load.plan import Plan
 from tests.process.load.run import run_load
+from tests.process.load.soak.run import run_soak
 from tests.proof.screen import print_verdict
 
 
@@ -62,6 +66,10 @@ def _described(name: str, fault: Fault) -> str:
 @click.option("--secure", is_flag=True, help="Give a cluster TLS and authentication.")
 @click.option("--keys", is_flag=True, help="Add erasure, compaction and a webhook.")
 @click.option("--node-options", default="", help="Such as '--fsync periodic', which loses data.")
+@click.option("--soak", is_flag=True,
+              help="Inject no faults, but use every entrance of three secure nodes, and fail if a"
+              " process exits or keeps growing. Give it an hour or more.")  # fmt: skip
+@click.option("--workers", type=click.IntRange(1, 4), default=1, help="Per node, with --soak.")
 @click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
 def main(
@@ -70,11 +78,17 @@ def main(
     minutes: float,
     every: float | None,
     node_options: str,
+    soak: bool,
+    workers: int,
     keep: bool,
     out: Path | None,
     **given: Any,
 ) -> None:
     """Load real nodes, inject faults and check the history. Exit with 1 on a violation."""
+    if soak:
+        _soak(minutes, workers, keep=keep)
+    if workers > 1:
+        raise click.UsageError("--workers needs --soak")
     if given["secure"] and given["nodes"] == 1:
         raise click.UsageError("--secure needs --nodes 3 or 5")
     plan = Plan(
@@ -92,6 +106,20 @@ def main(
         out.write_text(json.dumps(asdict(result), indent=2) + "\n")
     click.echo(result.summary())
     sys.exit(not result.kept)
+
+
+def _soak(minutes: float, workers: int, *, keep: bool) -> NoReturn:
+    context = click.get_current_context()
+    for option in context.command.params:
+        is_given = context.get_parameter_source(option.name) is ParameterSource.COMMANDLINE
+        if is_given and option.name not in {"soak", "minutes", "workers", "keep"}:
+            raise click.UsageError(f"--soak does not take {option.opts[0]}")
+    with workplace("chronos-soak-") as place:
+        logging.basicConfig(filename=place.path / "traffic.log", format="%(asctime)s %(message)s")
+        outcome = trio.run(run_soak, place.path, minutes * 60, workers)
+        place.keep = keep or not outcome.kept
+    click.echo(outcome.summary())
+    sys.exit(not outcome.kept)
 
 
 if __name__ == "__main__":
