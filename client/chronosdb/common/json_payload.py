@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import json as stdlib_json
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
-from chronosdb.common.pydantic_values import dump_pydantic
+from chronosdb.common.pydantic_values import dump_pydantic, is_pydantic_type
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
 from chronosdb.wire.text import quoted
@@ -16,13 +17,27 @@ from chronosdb.wire.text import quoted
 #: The default of `json=`. None cannot be the default, because it is the JSON value null.
 NO_JSON: Final[object] = msgspec.UNSET
 
+
+def _dump_other(value: object) -> object:
+    """Convert a value of a type that msgspec does not know, which includes subclasses of times."""
+    if is_pydantic_type(type(value)):
+        return dump_pydantic(value)
+    if isinstance(value, dt.timedelta):
+        return dt.timedelta(seconds=value.total_seconds())
+    if isinstance(value, dt.date | dt.time):
+        if value != value:  # noqa: PLR0124 - true of pandas.NaT
+            raise ValueError(f"{value} is a missing value; use None")
+        return value.isoformat().replace("+00:00", "Z")
+    return dump_pydantic(value)
+
+
 # msgspec's own encoder would silently turn NaN into null. Sets are sorted, so that another process
 # that publishes the same value produces a duplicate and not a conflict.
 _encode: Final = stdlib_json.JSONEncoder(
     ensure_ascii=False,
     allow_nan=False,
     separators=(",", ":"),
-    default=partial(msgspec.to_builtins, order="deterministic", enc_hook=dump_pydantic),
+    default=partial(msgspec.to_builtins, order="deterministic", enc_hook=_dump_other),
 ).encode
 
 

@@ -28,12 +28,20 @@ _COMPACT_DATE: Final = re.compile(
     r"(?:19|20|21)\d\d(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])(?:\d{4}|\d{6}|\d{9})?"
 )
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
-_MILLISECOND: Final = dt.timedelta(milliseconds=1)
 
 
 def datetime_ms(time: dt.datetime) -> int:
-    """Convert an aware datetime to epoch ms, rounding up so that no event is early."""
-    return -((_EPOCH - time) // _MILLISECOND)
+    """Convert an aware datetime to epoch ms, rounding up so that no event is early.
+
+    This reads only its fields, because a subclass may have arithmetic of its own.
+    """
+    offset = time.utcoffset()
+    assert offset is not None, time
+    hours = (time.toordinal() - _EPOCH.toordinal()) * 24 + time.hour
+    local_us = ((hours * 60 + time.minute) * 60 + time.second) * 10**6 + time.microsecond
+    utc_us = local_us - round(offset.total_seconds() * 10**6)
+    utc_ns: int = utc_us * 1000 + getattr(time, "nanosecond", 0)  # pandas has this field.
+    return -(-utc_ns // 10**6)
 
 
 def format_time(ms: int) -> str:

@@ -187,6 +187,8 @@ def epoch_ms(at: object, what: str = "time", *, now_ms: int | None = None) -> in
         InvalidArgument: `at` is malformed, out of range, or looks like another unit.
     """
     if isinstance(at, dt.datetime):
+        if not isinstance(at.year, int):  # pandas.NaT
+            raise InvalidArgument(f"invalid {what}: {at} is a missing value; give a time")
         if at.utcoffset() is None:
             raise TypeError(
                 f"{what} cannot be a naive datetime; give it a time zone, e.g."

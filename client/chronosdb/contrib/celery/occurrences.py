@@ -80,7 +80,7 @@ def following(schedule: Any, after_ms: int) -> int:
     """
     kind = type(schedule)
     if kind is schedules.schedule:
-        if (every_ms := round(schedule.run_every / _MILLISECOND)) <= 0:
+        if (every_ms := round(schedule.run_every.total_seconds() * 1000)) <= 0:
             raise ValueError("the interval must be at least a millisecond")
         if schedule.relative and every_ms % _DAY_MS == 0:
             return _midnight(schedule.tz, every_ms // _DAY_MS, after_ms)
@@ -111,7 +111,7 @@ def _estimate(schedule: Any, from_ms: int) -> int:
 
 def _remaining_ms(schedule: Any, last_ms: int, now_ms: int) -> int:
     remaining = _frozen(schedule, now_ms).remaining_estimate(_local(schedule, last_ms))
-    return int(remaining // _MILLISECOND)
+    return int(dt.timedelta(seconds=remaining.total_seconds()) // _MILLISECOND)
 
 
 def _frozen(schedule: Any, now_ms: int) -> Any:
