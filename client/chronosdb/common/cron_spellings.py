@@ -47,12 +47,13 @@ class _Field:
         return None
 
 
+_DAY: Final = _Field("day", range(1, 32), "d")
 _WEEKDAY: Final = _Field("weekday", range(7), "d", _DAYS)
 _FIELDS: Final = (
     _Field("second", range(60), "s"),
     _Field("minute", range(60), "m"),
     _Field("hour", range(24), "h"),
-    _Field("day", range(1, 32), "d"),
+    _DAY,
     _Field("month", range(1, 13), words=_MONTHS),
     _WEEKDAY,
 )
@@ -85,6 +86,54 @@ def standard_cron(expression: str) -> str:
         for part, field in zip(parts, _FIELDS[-len(parts) :], strict=True)
     ]
     return expression if rewritten == expression.split() else " ".join(rewritten)
+
+
+def cron_warning(expression: str | None) -> str | None:
+    """Return a warning if a rule in Spring's form runs on more days here than it does in Spring."""
+    try:
+        *clock, day, month, weekday = standard_cron(expression or "").split()
+    except (InvalidArgument, ValueError):
+        return None
+    if len(clock) != 3 or "*" in (day[:1], weekday[:1]):
+        return None
+    days = _values(day, _DAY)
+    weekdays = {number % 7 for number in _values(weekday, _WEEKDAY)}
+    weeks = {(number + 6) // 7 for number in days}
+    further = ""
+    if len(days) == 31:
+        if len(weekdays) == 7:
+            return None
+        day = "*"
+    elif len(weekdays) == 7:
+        weekday = "*"
+    elif days and weekdays and days == {one for one in _DAY.values if (one + 6) // 7 in weeks}:
+        names = [_DAYS.split()[number][:3] for number in sorted(weekdays)]
+        day = "*"
+        weekday = ",".join(f"{name}#{week}" for week in sorted(weeks) for name in names)
+    else:
+        weekday = "*"
+        further = ", and check the weekday in the handler"
+    rule = " ".join([*clock, day, month, weekday])
+    return (
+        f"{expression!a} runs on the days that match either day field, as in cron. For those that"
+        f" match both, as in Spring, write {rule!a}{further}"
+    )
+
+
+def _values(part: str, field: _Field) -> set[int]:
+    """Return the values of a day field in standard syntax, or none if it has a term like "L"."""
+    highest = 7 if field is _WEEKDAY else field.values[-1]
+    values: set[int] = set()
+    for term in part.split(","):
+        span, slash, step_text = term.partition("/")
+        first_text, _, last_text = span.partition("-")
+        first = field.number(first_text)
+        last = highest if slash and not last_text else field.number(last_text or first_text)
+        step = field.number(step_text or "1")
+        if first is None or last is None or last > highest or not step:
+            return set()
+        values.update(range(first, last + 1, step))
+    return values
 
 
 def _expand_alias(text: str) -> str:

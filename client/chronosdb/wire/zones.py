@@ -59,12 +59,23 @@ def zone_name(zone: str | dt.tzinfo) -> str:
         return _names()[wanted]
     if parse_offset(text) == dt.UTC:
         return "UTC"
-    similar = [name for name in _names() if name.endswith(f"/{wanted}")]
-    similar = similar or difflib.get_close_matches(wanted, _names(), n=1, cutoff=0.85)
-    example = _names()[similar[0]] if similar else "Europe/Paris"
     raise InvalidArgument(
-        f'there is no time zone {quoted(text)}; use an IANA name such as "{example}", or "UTC"'
+        f"there is no time zone {quoted(text)}; use an IANA name such as"
+        f' {_suggestion(wanted, parse_offset(text))}, or "UTC"'
     )
+
+
+def _suggestion(wanted: str, offset: dt.timezone | None) -> str:
+    """Name the zone that an unknown name, or an offset, most likely stands for."""
+    if offset is not None:
+        hours = offset.utcoffset(None).total_seconds() / 3600
+        if fixed := _names().get(f"etc/gmt{-hours:+g}"):
+            return f'"{fixed}" (which is {offset} all year: these names reverse the sign)'
+    # A name that resembles an offset has the opposite sign.
+    names = [name for name in _names() if not re.search(r"gmt[+-]", name)]
+    similar = [name for name in names if name.endswith(f"/{wanted}")]
+    similar = similar or difflib.get_close_matches(wanted, names, n=1, cutoff=0.85)
+    return f'"{_names()[similar[0]]}"' if similar else '"Europe/Paris"'
 
 
 def interval_warning(every_ms: int | None, zone: str, now_ms: int) -> str | None:

@@ -356,3 +356,9 @@ def test_group_events_lists_the_running_jobs_and_cancel_stops_one(broker, chrono
         lines = chronos("group events orders g").lines
     assert [line.split()[0] for line in lines] == ["first", "second"]
     assert re.search(r"running, attempt 1, on .* since .* by anonymous \(.*s\)$", lines[1])
+
+
+def test_a_spring_rule_is_put_with_a_warning(chronos):
+    chronos("topic create invoices")
+    printed = chronos("schedule put monthly invoices x --cron", "0 0 12 1-7 * MON")
+    assert "write '0 0 12 * * MON#1'" in printed.err

@@ -20,6 +20,7 @@ from chronosdb.common.arguments import (
     span_ms,
     time_ms,
 )
+from chronosdb.common.cron_spellings import cron_warning
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
@@ -324,8 +325,9 @@ class Schedules:
         return reply.occurrences
 
     def _warn_of(self, when: m.Timetable) -> None:
-        """Warn if an interval will not keep to the same local time in the schedule's time zone."""
-        if warning := interval_warning(when.every_ms, when.tz, self._now_ms()):
+        """Warn if a rule will not run at the times that it suggests."""
+        of_interval = interval_warning(when.every_ms, when.tz, self._now_ms())
+        if warning := of_interval or cron_warning(when.cron):
             warnings.warn(warning, ScheduleWarning, stacklevel=3)
 
     def _time(self, what: str, time: Time | None) -> int | None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import datetime as dt
+import warnings
 from typing import Final
 
-from chronosdb.client.administration.schedules import catch_up_of
+from chronosdb.client.administration.schedules import ScheduleWarning, catch_up_of
 from chronosdb.common.arguments import check_text, schedule_runs, span_ms
-from chronosdb.common.cron_spellings import standard_cron
+from chronosdb.common.cron_spellings import cron_warning, standard_cron
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CRON_CHARS
@@ -44,6 +45,8 @@ def check_timing(
     catch_up_of(catch_up)
     span_ms("jitter", jitter, _JITTER_MAX_MS)
     schedule_runs(expires_after, overlap)
+    if warning := cron_warning(cron):
+        warnings.warn(warning, ScheduleWarning, stacklevel=2)
 
 
 def _check_cron(expression: str) -> None:

@@ -11,6 +11,7 @@ from msgspec import Meta
 from msgspec.structs import asdict
 
 from chronosdb.common.arguments import schedule_runs, span_ms
+from chronosdb.common.cron_spellings import cron_warning
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -155,7 +156,7 @@ async def put_schedule(call: Call, name: Name, body: NewSchedule) -> Schedule:
     spec = m.ScheduleSpec(body.topic, payload, body.raw_key(), meta, timetable, catch_up, *runs)
     put = partial(call.session.put_schedule, paused=bool(body.paused), resume=body.paused is False)
     reply = await call.retry(put, name, spec=spec)
-    call.warning = reply.warning
+    call.warning = reply.warning or cron_warning(body.cron) or ""
     shown = await _shown(call, reply.schedule, Runs())
     shown.warning = reply.warning or shown.warning
     return shown
@@ -217,7 +218,8 @@ async def _shown(
         next_runs=runs,
         last_ts=last_ms,
         last_id=None if last_ms is None else f"{schedule.name}/{schedule.generation}/{last_ms}",
-        warning=interval_warning(spec.timetable.every_ms, spec.timetable.tz, call.now_ms()),
+        warning=interval_warning(spec.timetable.every_ms, spec.timetable.tz, call.now_ms())
+        or cron_warning(spec.timetable.cron),
         expires_after_ms=spec.expires_after_ms,
         overlap="skip" if spec.skip_overlap else "allow",
     )
