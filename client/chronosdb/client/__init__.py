@@ -35,6 +35,8 @@ from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
+from chronosdb.client.worker.handler_thread import shared_threads
+from chronosdb.client.worker.signals import on_signals
 from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
 from chronosdb.common.bulk import CancelPeriod
@@ -154,5 +156,7 @@ __all__ = [
     "check_reuse",
     "check_timing",
     "connect",
+    "on_signals",
     "prepare_event",
+    "shared_threads",
 ]

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Sequence
-from contextvars import copy_context
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import SimpleQueue
 from types import TracebackType
+from typing import Final
 
 import anyio
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.runtime.asgiref_locals import ThreadLocals, current_locals
 from chronosdb.client.runtime.threads import (
     Promise,
     forget_async_library,
@@ -24,6 +27,42 @@ from chronosdb.client.runtime.threads import (
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.worker.handler import Handler, Middleware, timeout_error, with_middleware
+
+
+class _Thread:
+    """A running thread, which takes its calls from a queue."""
+
+    def __init__(self, name: str, own: ThreadLocals) -> None:
+        self.locals = own
+        #: None ends the thread.
+        self.calls: SimpleQueue[Callable[[], None] | None] = new_queue()
+        self.ident = 0
+        start_daemon(self._serve, name)
+
+    def _serve(self) -> None:
+        self.ident = thread_id()
+        for call in iter(self.calls.get, None):
+            call()
+
+
+#: Inside `shared_threads`: the threads that have no call.
+_IDLE: Final = ContextVar[list[_Thread] | None]("chronosdb.idle_threads", default=None)
+
+
+@contextmanager
+def shared_threads() -> Iterator[None]:
+    """Let all `def` handlers of a worker that runs inside this block use the same threads.
+
+    The worker then has only as many threads, each with its connections, as simultaneous calls.
+    """
+    idle: list[_Thread] = []
+    token = _IDLE.set(idle)
+    try:
+        yield
+    finally:
+        _IDLE.reset(token)
+        while idle:
+            idle.pop().calls.put(None)
 
 
 class HandlerThread:
@@ -40,11 +79,11 @@ class HandlerThread:
         self._bridge = bridge
         self._db = SyncClient(bridge, db)
         self._wait = db._seams.wait_for_thread  # noqa: SLF001 - not part of the public API
-        #: None ends the thread.
-        self._calls: SimpleQueue[Callable[[], None] | None] = new_queue()
+        self._shared_locals = current_locals()
+        self._idle = _IDLE.get()
+        self._thread: _Thread | None = None
         #: Set when the latest call has returned; None before the first call.
         self._returned: anyio.Event | None = None
-        self._ident = 0
         #: Set when the running call has exceeded its timeout. The thread then gets no further call.
         self.timed_out = False
 
@@ -55,12 +94,15 @@ class HandlerThread:
 
     async def invoke(self, event: Delivery) -> object:
         """Call the handler in the thread. Cancellation leaves the call running."""
-        if self._returned is None:
-            start_daemon(self._serve, f"chronosdb-{self._handler.name}")
+        thread = self._thread = self._thread or self._take_thread()
         returned = self._returned = anyio.Event()
         result: Promise[object] = Promise()
-        self._calls.put(partial(copy_context().run, self._call, event, result, returned))
+        call = partial(self._call, thread.locals, event, result, returned)
+        thread.calls.put(partial(copy_context().run, call))
         await self._wait(returned)
+        if self._idle is not None and self._thread is thread and not self.busy:
+            self._idle.append(thread)
+            self._thread = None
         return result.wait()
 
     async def wait_until_idle(self) -> None:
@@ -70,7 +112,8 @@ class HandlerThread:
 
     def traceback(self) -> TracebackType | None:
         """Return a traceback to the line that the running call is executing now."""
-        frame = sys._current_frames().get(self._ident)  # noqa: SLF001 - documented
+        ident = self._thread.ident if self._thread else 0
+        frame = sys._current_frames().get(ident)  # noqa: SLF001 - documented
         trace = None
         while frame is not None and frame.f_code is not HandlerThread._call.__code__:
             trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
@@ -79,18 +122,24 @@ class HandlerThread:
 
     def close(self) -> None:
         """End the thread once its current call returns."""
-        self._calls.put(None)
+        if self._thread is not None:
+            self._thread.calls.put(None)
 
-    def _serve(self) -> None:
-        self._ident = thread_id()
-        for call in iter(self._calls.get, None):
-            call()
+    def _take_thread(self) -> _Thread:
+        if self._idle:
+            return self._idle.pop()
+        return _Thread(f"chronosdb-{self._handler.name}", ThreadLocals(self._shared_locals))
 
-    def _call(self, event: Delivery, result: Promise[object], returned: anyio.Event) -> None:
+    def _call(
+        self, own: ThreadLocals, event: Delivery, result: Promise[object], returned: anyio.Event
+    ) -> None:
         """In the thread: run the middleware and the handler, and tell the event loop the result."""
         forget_async_library()
         try:
-            value = _not_coroutine(self._layers(SyncDelivery(self._bridge, event)), "middleware")
+            with own:
+                value = _not_coroutine(
+                    self._layers(SyncDelivery(self._bridge, event)), "middleware"
+                )
         except BaseException as error:  # noqa: BLE001 - raised on the event loop
             result.fail(error)
         else:

@@ -1,0 +1,117 @@
+"""The threads of `def` handlers, and what they keep in asgiref's `Local`s."""
+
+from __future__ import annotations
+
+import gc
+import threading
+import weakref
+from contextlib import AsyncExitStack, nullcontext
+from uuid import UUID
+
+import pytest
+import trio
+from asgiref.local import Local
+from asgiref.sync import async_to_sync
+from django.core.cache import CacheHandler
+from django.http import HttpRequest
+from django.utils.functional import SimpleLazyObject
+
+from chronosdb.client import Worker, shared_threads
+from tests.client.worker.support import run_for, worker_of
+
+
+class Connection:
+    pass
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_each_thread_has_one_cache_of_its_own(db, is_async):
+    caches = CacheHandler({"one": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}})
+    inherited = caches["one"]
+    seen = []
+
+    async def look():
+        return caches["one"]
+
+    def handle(_event):
+        seen.append(async_to_sync(look)() if is_async else caches["one"])
+
+    worker = worker_of(handle)
+    worker.handler("t", group="other")(handle)
+    await run_for(1, worker, db, 3)
+    assert [seen.count(one) for one in seen] == [3] * 6
+    assert inherited not in seen
+
+
+@pytest.mark.parametrize(
+    ("make", "is_kept"),
+    [
+        (Connection, True),
+        (lambda: {"eu": Connection()}, True),
+        (lambda: "acme", False),
+        (lambda: UUID(int=7), False),
+        (lambda: {"tenant": 7, "span": Connection()}, False),
+        (lambda: object.__new__(HttpRequest), False),
+        (lambda: SimpleLazyObject(pytest.fail), False),
+        (AsyncExitStack, False),
+    ],
+)
+async def test_only_a_resource_reaches_the_next_call(db, make, is_kept):
+    local = Local()
+    local.value = None
+    seen = []
+
+    def handle(_event):
+        seen.append(local.value is not None)
+        local.value = make()
+
+    await run_for(1, worker_of(handle), db, 2)
+    assert seen == [False, is_kept]
+
+
+async def test_what_async_middleware_sets_lasts_for_one_call(db):
+    local = Local()
+    first = Connection()
+    seen = []
+    worker = worker_of(lambda _event: seen.append(getattr(local, "value", None)))
+
+    @worker.middleware
+    async def provide(_job, call_next):
+        if not seen:
+            local.value = first
+        await call_next()
+
+    await run_for(1, worker, db, 2)
+    assert seen == [first, None]
+
+
+@pytest.mark.long
+async def test_locals_that_calls_create_do_not_pile_up(db):
+    alive = weakref.WeakSet()
+    counts = []
+
+    def handle(_event):
+        gc.collect()
+        counts.append(len(alive))
+        for _ in range(50):
+            Local().value = value = Connection()
+            alive.add(value)
+
+    await run_for(1, worker_of(handle), db, 6)
+    assert len(counts) == 6
+    assert max(counts) <= 100
+
+
+@pytest.mark.parametrize(("block", "count"), [(nullcontext, 3), (shared_threads, 1)])
+async def test_handlers_share_threads_only_on_request(db, block, count):
+    seen = []
+    worker = Worker(concurrency=1)
+    for group in "abc":
+        worker.handler("t", group=group)(lambda _event: seen.append(threading.current_thread()))
+    with block():
+        await run_for(1, worker, db, 2)
+    assert len(seen) == 6
+    assert len(set(seen)) == count
+    for thread in seen:
+        await trio.to_thread.run_sync(thread.join, 10)
+        assert not thread.is_alive()
