@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
 import signal
 import sys
 import time
+from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
 
+from django.core.cache import caches
 from django.db import connection
+from django.utils import timezone, translation
 
 from chronosdb.contrib.django import current_event
 from chronosdb.contrib.django.current import RUNNING
@@ -148,3 +152,40 @@ signals.task_finished.connect(_report)
 
 def tenant_of(_task, _args, kwargs):
     return kwargs.get("tenant")
+
+
+@task
+def read(path):
+    return Path(path).read_text()
+
+
+@task
+def terminate_a_child():
+    context = multiprocessing.get_context("fork")
+    started = context.Event()
+    child = context.Process(target=lambda: started.set() or time.sleep(20))
+    child.start()
+    started.wait()
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+
+_trace = ContextVar("trace", default=None)
+
+
+@task
+def leave_traces():
+    """Return what earlier tasks have left in this thread, and then change it."""
+    cache = caches["default"]
+    found = [translation.get_language(), timezone.get_current_timezone_name(), _trace.get()]
+    cache.uses = getattr(cache, "uses", 0) + 1
+    translation.activate("de")
+    timezone.activate("Asia/Tokyo")
+    _trace.set("earlier")
+    return cache.uses, found
+
+
+@task
+async def leave_traces_async():
+    return leave_traces.func()

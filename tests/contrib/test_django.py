@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import signal
+import sys
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from enum import Enum
 from importlib import import_module
 from itertools import pairwise
 
@@ -184,6 +187,18 @@ class TestWithOneWorker:
         result = jobs.echo.using(run_after=due).enqueue()
         assert 0 <= db.get("shared.default", result.id).schedule_ts - due.timestamp() * 1000 <= 1
         assert finished(result).started_at >= due
+
+    @pytest.mark.usefixtures("worker")
+    @pytest.mark.parametrize("kind", ["leave_traces", "leave_traces_async"])
+    def test_a_thread_keeps_its_cache_and_forgets_the_rest(self, jobs, kind):
+        task = getattr(jobs, kind)
+        uses, _ = finished(task.enqueue()).return_value
+        later = finished(task.using(priority=1).enqueue())
+        assert later.return_value == [uses + 1, [settings.LANGUAGE_CODE, settings.TIME_ZONE, None]]
+
+    @pytest.mark.usefixtures("worker")
+    def test_a_forked_child_ends_by_sigterm(self, jobs):
+        assert finished(jobs.terminate_a_child.enqueue()).return_value == -signal.SIGTERM
 
     @pytest.mark.usefixtures("worker")
     def test_a_task_does_not_inherit_a_broken_connection(self, jobs):
@@ -530,6 +545,7 @@ def test_check_migrate_and_the_outbox_need_no_node(jobs, bare):
         (["--queue-name", "default,male"], "no queue 'male'"),
         (["--backend", "other"], "--backend other"),
         (["--concurrency", "0"], "concurrency must be"),
+        (["--wait", "-1"], "--wait must be"),
         (["--grace", "soon"], "invalid grace"),
     ],
 )
@@ -546,6 +562,7 @@ def test_a_bad_flag_is_explained(words, text):
         ({"outbox": "no"}, "must be a bool"),
         ({"outbox": True, "on_commit": True}, "not both"),
         ({"outbox": True, "database": "other"}, "DATABASES has no 'other'"),
+        ({"wait_for_databases": "default"}, "must be a list of names"),
         ({"prefix": "a.b"}, "prefix must be"),
     ],
 )
@@ -767,3 +784,152 @@ def test_a_subclass_can_have_a_task_class_of_its_own(site):
         task_class = Audited
 
     assert Backend("default", settings.TASKS["default"]).task_class is Audited
+
+
+@pytest.mark.parametrize(
+    ("options", "block", "count"),
+    [
+        ({}, transaction.atomic, 1),
+        ({}, nullcontext, 0),
+        ({"on_commit": False}, transaction.atomic, 0),
+        ({"outbox": False}, transaction.atomic, 0),
+    ],
+)
+def test_enqueueing_in_a_transaction_warns_once_by_default(bare, caplog, options, block, count):
+    import_module("chronosdb.contrib.django.backend")._warned_of.clear()
+    with bare.configured(**options), block():
+        for _ in range(2):
+            set_up_django().echo.enqueue()
+    assert caplog.text.count("set 'outbox': True") == count
+
+
+def run_next(site, db):
+    """Run one delivery in this process, and return its outcome."""
+    topic = f"{site.prefix}.default"
+    runner = import_module("chronosdb.contrib.django.runner").Runner(site.backend, "test")
+    with db.consume(topic, group="django", mode="shared") as events, events.receive(20) as event:
+        runner.run_task(event)
+    return db.story(topic, event.message_id).of("django")
+
+
+@pytest.mark.parametrize(("limits", "counts"), [({}, True), ({"max_attempts": 1}, False)])
+def test_a_failed_task_is_acked_with_its_traceback(jobs, site, db, limits, counts):
+    db.create_topic(f"{site.prefix}.default", **limits)
+    jobs.flaky.enqueue(1)
+    outcome = run_next(site, db)
+    assert outcome.state == "acked"
+    [failure] = outcome.failures
+    assert "raise KeyError(context.attempt)" in failure.traceback
+    assert failure.counts == counts
+
+
+@pytest.mark.long
+def test_a_dead_letter_that_is_retried_has_all_its_attempts(jobs, bare, db, tmp_path):
+    topic = f"{bare.prefix}.default"
+    with bare.configured(dead_letters=True, max_attempts=2, backoff=0), bare.worker():
+        result = jobs.read.enqueue(str(tmp_path / "text"))
+        for is_repaired in (False, True):
+            [letter] = until(lambda: list(db.dlq.list(topic)))
+            assert letter.error_type == "FileNotFoundError"
+            assert reaches(result, "FAILED").attempts == 2
+            if is_repaired:
+                (tmp_path / "text").write_text("found")
+            assert db.dlq.retry(topic) == 1
+        assert reaches(result, "SUCCESSFUL").return_value == "found"
+    assert [one.counts for one in db.story(topic, result.id).of("django").failures] == [
+        False,
+        True,
+    ] * 2
+
+
+def test_a_failed_task_that_is_delivered_again_is_a_dead_letter_without_a_run(
+    jobs, bare, db, capsys
+):
+    topic = f"{bare.prefix}.default"
+    with bare.configured(dead_letters=True):
+        result = jobs.flaky.enqueue(1)
+        run_next(bare, db)
+        until(lambda: db.group(topic, "django").lag == 0)
+        db.reset_group(topic, "django", to="earliest", force=True)
+        run_next(bare, db)
+    until(lambda: db.story(topic, result.id).of("django").state == "dead")
+    assert capsys.readouterr().out.count("signal started") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"loggers": {"shop": {"handlers": ["out"]}}},
+        {"root": {"handlers": ["out"]}},
+        {"loggers": {FRAMEWORK: {"level": "CRITICAL"}}},
+        soak({"loggers": {FRAMEWORK: {"handlers": ["null"]}}}),
+        soak({"root": {"handlers": ["out"]}, "disable_existing_loggers": True}),
+        soak(None),
+    ],
+)
+def test_a_failure_is_logged_once(jobs, site, config):
+    handlers = {"out": {"class": "logging.StreamHandler"}, "null": {"class": "logging.NullHandler"}}
+    base = {"version": 1, "disable_existing_loggers": False, "handlers": handlers}
+    with (site.directory / "settings.py").open("a") as file:
+        file.write(f"LOGGING = {config and base | config}")
+    with site.worker() as worker:
+        result = jobs.flaky.enqueue(1)
+        finished(jobs.echo.enqueue())
+        assert worker.output.count(f"{result.id} path={jobs.flaky.module_path} state=FAILED") == 1
+        assert worker.output.count("KeyError: 1") == 1
+
+
+@pytest.mark.long
+def test_a_task_waits_for_its_database(jobs, bare, db, tmp_path):
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "volume/db")}
+    with bare.configured(database, wait_for_databases=["default"]), bare.worker():
+        result = jobs.query.enqueue()
+        until(lambda: db.story(f"{bare.prefix}.default", result.id).of("django").failures)
+        (tmp_path / "volume").mkdir()
+        assert finished(result).return_value == 7
+    assert result.attempts == 1
+
+
+@pytest.mark.long
+def test_a_worker_waits_for_its_node_and_its_table(jobs, bare, tmp_path):
+    bare.server = f"127.0.0.1:{free_port()}"
+    with bare.configured(outbox=True), bare.worker("--wait", "90") as worker:
+        until(lambda: "waiting to start" in worker.output)
+        with running_node(tmp_path / "node", "--listen", bare.server):
+            until(lambda: "the outbox table is missing" in worker.output)
+            call_command("migrate", verbosity=0)
+            assert finished(jobs.echo.enqueue()).status == "SUCCESSFUL"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("wait", "code"), [("2", 1), ("90", 0)], ids=["in time", "by a signal"])
+def test_the_wait_ends(bare, wait, code):
+    bare.server = f"127.0.0.1:{free_port()}"
+    with bare.configured(), bare.worker("--wait", wait) as worker:
+        if not code:
+            until(lambda: "waiting to start" in worker.output)
+            worker.process.terminate()
+        assert worker.process.wait(30) == code
+        assert bare.server in worker.output
+
+
+@pytest.mark.usefixtures("jobs")
+def test_an_old_backport_is_refused_with_the_version_that_is_needed(monkeypatch):
+    monkeypatch.setitem(sys.modules, "django.tasks", None)
+    monkeypatch.setattr("django_tasks.base.TaskResultStatus", Enum("Old", "SUCCEEDED"))
+    with pytest.raises(ImproperlyConfigured, match=r"django-tasks>=0\.12"):
+        import_module("chronosdb.contrib.django.frameworks")._available()
+
+
+def test_a_task_that_fails_while_its_result_is_read_has_its_own_error(jobs, bare, db, monkeypatch):
+    def story_after_the_run(result_id):
+        run_next(bare, db)
+        until(lambda: story(result_id).of("django").state == "dead")
+        return story(result_id)
+
+    with bare.configured(dead_letters=True):
+        story = bare.backend._story
+        monkeypatch.setattr(bare.backend, "_story", story_after_the_run)
+        result = bare.backend.get_result(jobs.flaky.enqueue(1).id)
+    assert [one.exception_class for one in result.errors] == [KeyError]

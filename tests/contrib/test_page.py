@@ -27,6 +27,13 @@ from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProces
 trace.set_tracer_provider(provider := TracerProvider())
 provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter()))
 """
+_REQUEST = """
+import shop
+from opentelemetry import trace
+
+with trace.get_tracer("shop").start_as_current_span("request"):
+    shop.place(7)
+"""
 
 
 def blocks(page: str) -> list[Step]:
@@ -35,13 +42,17 @@ def blocks(page: str) -> list[Step]:
 
 @pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
-    settings, tasks, command, recurring = blocks("django")
+    settings, migrate, tasks, command, recurring = blocks("django")
     tracing, _ = blocks("tracing")
-    write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
+    apps = ["django_tasks"] * (FRAMEWORK == "django_tasks")
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
+    write_site(tmp_path, {"INSTALLED_APPS": apps, "DATABASES": {"default": database}})
     with (tmp_path / "settings.py").open("a") as file:
         file.write(settings.body.replace(ADDRESS, server) + recurring.body + tracing.body + _SDK)
     (tmp_path / "shop.py").write_text(tasks.body.replace("django.tasks", FRAMEWORK))
-    place = ["python", "manage.py", "shell", "-c", "import shop; shop.place(7)"]
+    with Program(tmp_path, "", *shlex.split(migrate.body)) as migration:
+        await migration.exits()
+    place = ["python", "manage.py", "shell", "-c", _REQUEST]
     with (
         Program(tmp_path, "", *place) as application,
         Program(tmp_path, "", *shlex.split(command.body)) as worker,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,19 +17,23 @@ from django.utils import timezone
 
 from chronosdb.client import NotFound, Story
 from chronosdb.contrib import outbox
-from chronosdb.contrib.django import records, recurring
+from chronosdb.contrib.django import databases, records, recurring
 from chronosdb.contrib.django.config import SCHEDULES, Config
 from chronosdb.contrib.django.frameworks import (
     FRAMEWORKS,
     ResultDoesNotExist,
     framework_of,
     project_framework,
+    task_factory,
 )
 from chronosdb.contrib.django.topics import GROUP, is_result_id, new_result_id, shared_topics
 from chronosdb.contrib.outbox.sql import DIALECTS, adapt
 from chronosdb.contrib.outbox.table import Table
 
 _BaseTaskBackend: Final[Any] = FRAMEWORKS[0].backend_class
+_log: Final = logging.getLogger("chronosdb.django")
+#: By process id: the task that has caused the warning about transactions.
+_warned_of: Final[dict[int, str]] = {}
 
 
 class TaskAbandoned(Exception):
@@ -46,7 +52,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
         if type(self).task_class is _BaseTaskBackend.task_class:  # A subclass may have its own.
-            self.task_class = project_framework().base.Task
+            self.task_class = task_factory()
         self.config = Config.of(alias, self.options)
         self.schedules: Mapping[str, Any] = self.options.get(SCHEDULES, {})
         self.topics = shared_topics(self.config)
@@ -132,9 +138,23 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             self._after_commit(partial(self.topics.publish, topic, **event))
             self._after_commit(announce)
         else:
+            self._warn_if_early(result)
             self.topics.publish(topic, **event)
             announce()
         return result
+
+    def _warn_if_early(self, result: Any) -> None:
+        """Log once that tasks do not wait for a commit, unless the project has chosen that."""
+        if {"outbox", "on_commit"} & self.options.keys() or not databases.is_in_transaction():
+            return
+        if _warned_of.setdefault(os.getpid(), result.id) == result.id:
+            _log.warning(
+                "%s was enqueued inside a transaction, so it can run before the commit, or despite"
+                " a rollback. In TASKS[%r]['OPTIONS'], set 'outbox': True and run migrate, or set"
+                " 'on_commit': True. To keep this behavior, set 'on_commit': False",
+                result.task.module_path,
+                self.alias,
+            )
 
     def _after_commit(self, function: partial[Any]) -> None:
         transaction.on_commit(function, using=self.config.database)
@@ -153,7 +173,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
     def _from_node(self, result_id: str) -> Any:
         """Return a task's result from the cluster, or None if the cluster does not know the task.
 
-        A saved result that is finished is final. Otherwise the task's event tells whether it can
+        A saved result that is finished stands. Otherwise the task's event tells whether it can
         still run, or has been abandoned.
         """
         result = self._saved(result_id)
@@ -167,6 +187,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             return self._saved(result_id)  # It has just finished, or its result has expired.
         result = result or records.decode(story.event.payload, result_id, self.alias)
         if reason := why_abandoned(story):
+            if (latest := self._saved(result_id)) is not None and latest.is_finished:
+                return latest  # It has just failed.
             records.fail(result, TaskAbandoned(reason))
         return result
 

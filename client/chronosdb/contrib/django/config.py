@@ -40,6 +40,10 @@ class Config:
     outbox: bool
     #: The SQL database whose transactions `on_commit` and `outbox` follow.
     database: str
+    #: The SQL databases that must answer before a task starts.
+    wait_for_databases: tuple  # type: ignore[type-arg]  # `isinstance` takes no parameters.
+    #: Whether a task that has failed becomes a dead letter.
+    dead_letters: bool
     #: How often a task may raise, and the first and longest wait between two attempts, in seconds.
     max_attempts: int
     backoff: int | float
@@ -70,6 +74,7 @@ class Config:
             "on_commit": False,
             "outbox": False,
             "database": "default",
+            "dead_letters": False,
             "max_attempts": 1,
             "backoff": 10.0,
             "backoff_max": 3600.0,
@@ -78,6 +83,7 @@ class Config:
             "layouts": _layouts(where, options),
         }
         values: dict[str, Any] = defaults | {k: v for k, v in options.items() if k not in OPTIONS}
+        values["wait_for_databases"] = _aliases(where, options.get("wait_for_databases", ()))
         if not isinstance(values.pop(SCHEDULES, {}), Mapping):
             raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
         for name, kind in get_type_hints(cls).items():
@@ -128,6 +134,15 @@ class Config:
     def outbox_database(self) -> str | None:
         """The alias of the SQL database that has the outbox table, if there is one."""
         return self.database if self.outbox else None
+
+
+def _aliases(where: str, given: object) -> tuple[str, ...]:
+    known = list(settings.DATABASES)
+    if not isinstance(given, list | tuple) or any(alias not in known for alias in given):
+        raise ImproperlyConfigured(
+            f"{where}: wait_for_databases must be a list of names from DATABASES, such as {known}"
+        )
+    return tuple(given)
 
 
 def _layouts(where: str, options: Mapping[str, Any]) -> Layouts:

@@ -5,6 +5,8 @@ They have the same design, but separate classes and signals. A project may have 
 
 from __future__ import annotations
 
+import logging
+import sys
 from contextlib import suppress
 from importlib import import_module
 from types import ModuleType
@@ -12,6 +14,8 @@ from typing import Any, Final, NamedTuple
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+
+_NEEDS_BACKPORT: Final = "django-tasks 0.12 or later: pip install 'django-tasks>=0.12'"
 
 
 class Framework(NamedTuple):
@@ -29,6 +33,11 @@ class Framework(NamedTuple):
     def backends(self) -> Any:
         """The back ends of the setting TASKS, by alias."""
         return self.package.task_backends
+
+    @property
+    def logger(self) -> logging.Logger:
+        """The logger to which the framework's own receivers write its signals."""
+        return logging.getLogger(self.package.__name__)
 
 
 def _available() -> list[Framework]:
@@ -56,10 +65,10 @@ def _available() -> list[Framework]:
                 import_module("django_tasks.utils").normalize_json,
             )
         )
+    # Before 0.12, the backport has other states and fields.
+    found = [one for one in found if hasattr(one.base.TaskResultStatus, "SUCCESSFUL")]
     if not found:
-        raise ImproperlyConfigured(
-            "ChronosBackend needs Django 6, or on Django 5.2: pip install django-tasks"
-        )
+        raise ImproperlyConfigured(f"ChronosBackend needs Django 6, or {_NEEDS_BACKPORT}")
     return found
 
 
@@ -81,6 +90,21 @@ def project_framework() -> Framework:
     """
     listed = any(name.partition(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
     return FRAMEWORKS[-1 if listed else 0]
+
+
+def task_factory() -> Any:
+    """Return what `@task` calls to make a task, which is normally the framework's class."""
+    task_class = project_framework().base.Task
+    if sys.modules.get("django_tasks") in {None, FRAMEWORKS[-1].package}:
+        return task_class
+
+    # Beside Django 6, an old backport is harmless until its decorator passes a field of its own.
+    def make(**fields: Any) -> Any:
+        if "enqueue_on_commit" in fields:
+            raise ImproperlyConfigured(f"ChronosBackend needs {_NEEDS_BACKPORT}")
+        return task_class(**fields)
+
+    return make
 
 
 def framework_of(task: object) -> Framework:

@@ -39,8 +39,12 @@ def ready(
     )
 
 
-def encode(result: Any) -> bytes:
-    """Encode a result. Raises ValueError if its arguments and return value are too large."""
+def encode(result: Any, dead_ts: int | None = None) -> bytes:
+    """Encode a result. Raises ValueError if its arguments and return value are too large.
+
+    `dead_ts` marks the result of a dead letter. It is the due time of the event that has failed the
+    task, so an event that is due later is a retry of the letter.
+    """
     task = result.task
     record = {
         "task": task.module_path,
@@ -55,6 +59,8 @@ def encode(result: Any) -> bytes:
         "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
         "return_value": result.return_value if result.status == "SUCCESSFUL" else None,
     }
+    if dead_ts is not None:
+        record["dead_ts"] = dead_ts
     text = json.dumps(record, ensure_ascii=False, default=dt.datetime.isoformat)
     payload = text.encode(errors="backslashreplace")  # JSON has the same escape for a surrogate.
     adds_values = result.status == "SUCCESSFUL" or not result.worker_ids
@@ -92,6 +98,12 @@ def decode(payload: bytes, result_id: str, backend: str) -> Any:
     )
     update(result, _return_value=record["return_value"])
     return result
+
+
+def dead_ts_of(payload: bytes) -> int | None:
+    """Return the `dead_ts` with which a result was encoded."""
+    dead_ts: int | None = json.loads(payload).get("dead_ts")
+    return dead_ts
 
 
 def update(result: Any, **fields: object) -> None:

@@ -10,12 +10,12 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
-from django.db import close_old_connections, reset_queries
+from django.core.cache import caches
 from django.utils import timezone
 
 from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLater, Seams
 from chronosdb.client.sync import SyncDelivery
-from chronosdb.contrib.django import records, spans
+from chronosdb.contrib.django import databases, logs, records, spans
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
 from chronosdb.contrib.django.cancelling import CANCELLER, Interrupted, Stopped
 from chronosdb.contrib.django.current import RUNNING
@@ -38,6 +38,12 @@ _WATCH_MAX_S: Final = 300.0
 #: again every `_OFFER_S`.
 _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
+#: The pauses after a database has not answered. Then the task returns to its queue.
+_DATABASE_WAITS_S: Final = (0, 0.1, 0.2, 0.5, 1, 1, 1, 1)
+#: The delay of a nack that is only to record a failure. The ack follows at once.
+_UNTIL_ACK_S: Final = 5.0
+#: The default of a node's `max_attempts`. A client cannot read that setting.
+_NODE_ATTEMPTS: Final = 5
 
 
 class Runner:
@@ -57,15 +63,27 @@ class Runner:
     def run_task(self, event: SyncDelivery) -> None:
         """Run the task of an event, unless it has finished before."""
         if _WATCHES in event.meta:
-            with _fresh_connections(), _waiting_out_outages():
+            with databases.fresh_connections(), _waiting_out_outages():
                 self._report_if_abandoned(event)
             return
         result_id = self._result_id(event)
-        with self._alone(result_id), _fresh_connections():
+        with self._alone(result_id), databases.fresh_connections():
+            self._wait_for_databases(event)
             with _waiting_out_outages():
                 result = self._start(event, result_id)
             if result is not None:
                 self._run(result, event)
+
+    def _wait_for_databases(self, event: SyncDelivery) -> None:
+        """Return once the databases of that option answer, or raise RetryLater."""
+        for wait_s in _DATABASE_WAITS_S:
+            reason = databases.why_unreachable(self._backend.config.wait_for_databases)
+            if reason is None:
+                return
+            if event.wait_for_stop(wait_s):
+                break
+        _log.warning("task %r waits: %r", event.message_id, reason)
+        raise RetryLater(0, str(reason), counts=False)
 
     def _result_id(self, event: SyncDelivery) -> str:
         if DECLARED_BY not in event.meta:
@@ -94,13 +112,19 @@ class Runner:
         """
         saved = self._topics.saved_result(result_id)
         try:
+            dead_ts = records.dead_ts_of(saved) if saved else None
+            if dead_ts is not None and event.schedule_ts > dead_ts:
+                saved = None  # A dead letter that is retried starts anew.
             result = records.decode(saved or event.payload, result_id, self._backend.alias)
         except Exception as error:
             reason = f"cannot load the task: {type(error).__name__}: {error}"
             if isinstance(error, ImportError) and self._may_wait_for_deploy(event):
                 raise RetryLater(_OFFER_S, reason, counts=False) from error
+            logs.print_if_hidden(_log, logging.WARNING, f"task {result_id!r}: {reason}")
             raise Reject(reason) from error
         if result.is_finished:
+            if event.schedule_ts == dead_ts:  # Its worker could save only the result.
+                event.dead_letter(result.errors[-1].traceback)
             return None
         # An earlier attempt has crashed. Further crashes may make the task a dead letter, so watch
         # it.
@@ -152,12 +176,52 @@ class Runner:
             if not has_returned and (delay_s := self._retry_delay_s(result, event)) is not None:
                 self._retry(result, event, error, delay_s)
                 return
-            self._finish(result.id, records.encode(result), event)
-            # Inside this block, because receivers read `sys.exc_info()`.
-            framework.signals.task_finished.send_robust(sender, task_result=result)
+            self._finish_failed(result, event, error)
+            self._announce_failure(result)
         else:
             self._finish(result.id, payload, event)
             framework.signals.task_finished.send_robust(sender, task_result=result)
+
+    def _finish_failed(self, result: Any, event: SyncDelivery, error: BaseException) -> None:
+        """Save a failed result, and end its event with the error in its story.
+
+        The result comes first, so that no further delivery runs the task.
+        """
+        is_dead = self._backend.config.dead_letters and not event.is_stopping
+        payload = records.encode(result, event.schedule_ts if is_dead else None)
+        self._save_patiently(result.id, payload)
+        if event.is_stopping:
+            return
+        try:
+            if is_dead:
+                event.dead_letter(error=error)
+            else:
+                event.nack(_UNTIL_ACK_S, counts=self._has_spare_attempt(result, event), error=error)
+                event.ack()
+        except ChronosError as refusal:
+            _log.warning("the story of task %r may lack its error: %r", result.id, refusal)
+            if is_dead and not event.settled:
+                event.release()  # Otherwise the worker would ack it.
+
+    def _has_spare_attempt(self, result: Any, event: SyncDelivery) -> bool:
+        """Tell whether a nack can count as a failure without making the event a dead letter."""
+        db = self._topics.db
+        topic = self._topic_of(result)
+        with suppress(ChronosError):
+            story = db.story(topic, event.message_id) if event.attempt > 1 else None
+            outcome = story.of(GROUP) if story else None
+            uncounted = sum(not one.counts for one in outcome.failures) if outcome else 0
+            used = event.attempt - max(uncounted, len(result.errors) - 1)
+            limit = db.group(topic, GROUP).controls.max_attempts
+            return used < (limit or db.topic(topic).settings.get("max_attempts", _NODE_ATTEMPTS))
+        return False
+
+    def _announce_failure(self, result: Any) -> None:
+        """Send `task_finished`. Call this in an `except` block: receivers read `sys.exc_info()`."""
+        framework = framework_of(result.task)
+        framework.signals.task_finished.send_robust(type(self._backend), task_result=result)
+        text = f"Task id={result.id} path={result.task.module_path} state=FAILED"
+        logs.print_if_hidden(framework.logger, logging.ERROR, text)
 
     def _retry_delay_s(self, result: Any, event: SyncDelivery) -> float | None:
         """Return the seconds until the next attempt.
@@ -231,16 +295,17 @@ class Runner:
         outcome = story.of(GROUP)
         # If the task was just acked, its result is still on its way to the results topic.
         is_alive = outcome is not None and outcome.state in {"running", "acked"}
-        if is_alive or (reason := why_abandoned(story)) is None:
+        has_changed = self._topics.saved_result(result_id) != saved
+        if is_alive or has_changed or (reason := why_abandoned(story)) is None:
             self._watch(result, message_id)
             return
         try:
             raise TaskAbandoned(reason)  # noqa: TRY301 - receivers read `sys.exc_info()`
         except TaskAbandoned as error:
             records.fail(result, error)
-            self._finish(result_id, records.encode(result), watch)
-            signals = framework_of(result.task).signals
-            signals.task_finished.send_robust(type(self._backend), task_result=result)
+            dead_ts = watch.schedule_ts if self._backend.config.dead_letters else None
+            self._finish(result_id, records.encode(result, dead_ts), watch)
+            self._announce_failure(result)
 
     def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
         """Save the final result together with the ack.
@@ -272,7 +337,11 @@ class Runner:
 
 def _call(task: Any, args: list[Any], kwargs: dict[str, Any]) -> object:
     """Do as `task.call`, but so that an `async def` task can be cancelled."""
-    if (canceller := CANCELLER.get()) is None or not iscoroutinefunction(task.func):
+    if is_async := iscoroutinefunction(task.func):
+        # Otherwise each of its asyncio tasks would create caches, which the thread never sees.
+        with suppress(Exception):  # A cache with bad settings fails only the tasks that use it.
+            caches.all()
+    if (canceller := CANCELLER.get()) is None or not is_async:
         return task.call(*args, **kwargs)
     try:
         return async_to_sync(canceller.run)(lambda: task.acall(*args, **kwargs))
@@ -289,14 +358,3 @@ def _waiting_out_outages() -> Iterator[None]:
         if error.retryable:
             raise RetryLater(1, str(error), counts=False) from error
         raise
-
-
-@contextmanager
-def _fresh_connections() -> Iterator[None]:
-    """Treat this thread's SQL connections as Django does around a request."""
-    reset_queries()
-    close_old_connections()
-    try:
-        yield
-    finally:
-        close_old_connections()

@@ -7,19 +7,30 @@ import os
 import platform
 import signal
 import sys
-from collections.abc import AsyncIterator, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext
+from typing import Any, Final, TypeVar
 
 import anyio
-from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import connections
+from django.db import OperationalError, connections
 from typing_extensions import override
 
-from chronosdb.client import ChronosError, Client, Worker, WorkerStuck, connect, sync
+from chronosdb.client import (
+    ChronosError,
+    Client,
+    NotFound,
+    Seams,
+    Worker,
+    WorkerStuck,
+    connect,
+    on_signals,
+    shared_threads,
+    sync,
+)
+from chronosdb.contrib.django import databases, logs
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.cancelling import cancel_async_tasks
 from chronosdb.contrib.django.convergence import Convergence
@@ -29,6 +40,18 @@ from chronosdb.contrib.django.topics import BANDS, GROUP
 from chronosdb.contrib.outbox.relay import PROBE_TIMEOUT_S, Relay
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
+
+T = TypeVar("T")
+
+_log: Final = logging.getLogger("chronosdb.worker")
+
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+_WAIT_MAX_S: Final = 86_400
+_RETRY_S: Final = 0.5
+
+
+class _NotMigrated(CommandError):
+    """The outbox table does not exist yet."""
 
 
 class Command(BaseCommand):
@@ -80,20 +103,28 @@ class Command(BaseCommand):
             help="Cancel an async task that exceeds --grace or --timeout, or that is stopped and"
             " has not called current_event().",
         )
+        add(
+            "--wait",
+            type=float,
+            default=0.0,
+            metavar="SECONDS",
+            help="At start, wait this long for a node, and for the outbox's database and table.",
+        )
         add("--no-relay", action="store_true", help="Leave the outbox to other processes.")
 
     @override
     def handle(self, *_args: Any, **options: Any) -> None:
         """Create the topics, register a handler for each, and run the worker until it stops."""
         backend = _backend(options["backend"])
-        _configure_logging(options["verbosity"])
+        logs.configure(options["verbosity"])
         worker_id = f"{platform.node()[:48]}:{os.getpid()}"
         self._runner = runner = Runner(backend, worker_id)
         topics = backend.topics
 
         @asynccontextmanager
         async def lifespan(_db: Client) -> AsyncIterator[None]:
-            with _stopped_by_signals(worker):
+            graces = iter([None])  # A second signal ends the grace period.
+            with on_signals(_STOP_SIGNALS, lambda: worker.stop(next(graces, 0)), replace=True):
                 if options["verbosity"]:
                     self.stdout.write(f"Worker {worker_id} serves {', '.join(queues)}.")
                     self.stdout.flush()
@@ -111,24 +142,68 @@ class Command(BaseCommand):
             )
             if options.get("async_cancel"):
                 worker.middleware(cancel_async_tasks)
-            queues = _queues(backend, options["queue_name"])
+            relays = backend.config.outbox and not options["no_relay"]
             schedules = Convergence(backend)
-            schedules.step()
-            topics.create(topics.results)
-            topics.db.topic(topics.results)  # Fail now if it is missing, and not with each task.
+            queues = _patiently(
+                lambda: _prepare(backend, schedules, options["queue_name"], relays=relays),
+                options.get("wait", 0),
+            )
             for band in BANDS:
                 for queue in queues:
-                    topics.create(topic := topics.of(queue, band))
+                    topic = topics.of(queue, band)
                     mode = topics.modes.get(topic)
                     register = worker.handler(
                         topic, group=GROUP, mode=mode, priority=band, **limits
                     )
                     register(runner.run_task)
-            relays = backend.config.outbox and not options["no_relay"]
-            with schedules.running(), _relaying(backend) if relays else nullcontext():
+            with (
+                shared_threads(),
+                schedules.running(),
+                _relaying(backend) if relays else nullcontext(),
+            ):
                 anyio.run(_run, worker, backend)
         except (ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error
+
+
+def _prepare(
+    backend: ChronosBackend, schedules: Convergence, names: list[str] | str | None, *, relays: bool
+) -> list[str]:
+    """Create the schedules and topics, check the outbox, and return the queues to serve."""
+    topics = backend.topics
+    queues = _queues(backend, names)
+    schedules.step()
+    topics.create(topics.results)
+    topics.db.topic(topics.results)  # Fail now if it is missing, and not with each task.
+    for band in BANDS:
+        for queue in queues:
+            topics.create(topics.of(queue, band))
+    if relays:
+        with closing(connections[backend.config.database]) as connection:
+            if not Table(adapt(connection)).exists():
+                raise _NotMigrated("the outbox table is missing: run `manage.py migrate`")
+    return queues
+
+
+def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
+    """Call `prepare`, and again for `wait_s` seconds while something that it needs is not up."""
+    if not 0 <= wait_s <= _WAIT_MAX_S:
+        raise CommandError(f"--wait must be from 0 to {_WAIT_MAX_S} seconds, not {wait_s:g}")
+    now_ms = Seams().now_ms
+    deadline_ms = now_ms() + wait_s * 1000
+    reported = None
+    with on_signals(_STOP_SIGNALS, sys.exit, replace=True) if wait_s else nullcontext():
+        while True:
+            try:
+                return prepare()
+            except (ChronosError, OperationalError, _NotMigrated) as error:
+                may_pass = isinstance(error, NotFound) or getattr(error, "retryable", True)
+                if not may_pass or now_ms() >= deadline_ms:
+                    raise
+                if reported is not type(error):
+                    reported = type(error)
+                    _log.warning("waiting to start: %s", error)
+            wait([Future[None]()], _RETRY_S)
 
 
 async def _run(worker: Worker, backend: ChronosBackend) -> None:
@@ -149,7 +224,7 @@ async def _run(worker: Worker, backend: ChronosBackend) -> None:
             except ChronosError as error:
                 if not error.retryable:
                     raise
-                logging.getLogger("chronosdb.worker").warning("waiting for a node: %r", error)
+                _log.warning("waiting for a node: %r", error)
                 await anyio.sleep(1)
         await worker.run(db, signals=False)
 
@@ -190,50 +265,17 @@ def _duration(text: str | float) -> str | float:
         return text
 
 
-def _configure_logging(verbosity: int) -> None:
-    """Log tasks and failures to stderr, unless the project configures logging itself."""
-    if settings.LOGGING or logging.getLogger().handlers:
-        return
-    handler = logging.StreamHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
-    # With DEBUG, Django's own loggers print already.
-    own = () if settings.DEBUG else ("django.tasks", "django.dispatch")
-    for name in ("chronosdb", "django_tasks", *own):
-        logging.getLogger(name).addHandler(handler)
-        logging.getLogger(name).setLevel(logging.INFO if verbosity else logging.WARNING)
-
-
-@contextmanager
-def _stopped_by_signals(worker: Worker) -> Iterator[None]:
-    """Stop the worker on SIGTERM or SIGINT: with its grace period at first, then at once."""
-    graces = iter([None])
-
-    def stop(*_signal: object) -> None:
-        worker.stop(next(graces, 0))
-
-    previous = {number: signal.signal(number, stop) for number in (signal.SIGTERM, signal.SIGINT)}
-    try:
-        yield
-    finally:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-
 @contextmanager
 def _relaying(backend: ChronosBackend) -> Iterator[None]:
     """Relay the outbox in a thread, which has its own SQL connection."""
 
     @contextmanager
     def open_table() -> Iterator[Table]:
-        connection = connections[backend.config.database]
-        try:
+        # The relay never gives its connection back, so a task would wait for it in a pool.
+        connections[config.database] = databases.unpooled(config.database)
+        with closing(connections[config.database]) as connection:
             yield Table(adapt(connection))
-        finally:
-            connection.close()
 
-    with open_table() as table:
-        if not table.exists():
-            raise CommandError("the outbox table is missing: run `manage.py migrate`")
     config = backend.config
     owners = [one.topics for one in backend.sharing_outbox() if one.config.server == config.server]
 

@@ -1,0 +1,50 @@
+"""The project's SQL connections, as the back end and its worker use them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from django.db import Error, close_old_connections, connections, reset_queries
+
+
+def is_in_transaction() -> bool:
+    """Tell whether this thread has a transaction on any database. This opens no connection."""
+    return any(
+        one.in_atomic_block or (one.connection is not None and not one.autocommit)
+        for one in connections.all(initialized_only=True)
+    )
+
+
+@contextmanager
+def fresh_connections() -> Iterator[None]:
+    """Treat this thread's SQL connections as Django does around a request."""
+    reset_queries()
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
+
+
+def why_unreachable(aliases: Iterable[str]) -> str | None:
+    """Try this thread's connections to some databases. Close the first that fails, and say why."""
+    for alias in aliases:
+        connection = connections[alias]
+        try:
+            with connection.cursor() as cursor:
+                cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
+        except Error as error:
+            with suppress(Error):
+                connection.close()
+            return f"the database {alias!r} does not answer: {error}"
+    return None
+
+
+def unpooled(alias: str) -> Any:
+    """Return a new connection that takes no place in the database's pool."""
+    connection = connections.create_connection(alias)
+    options = {k: v for k, v in connection.settings_dict["OPTIONS"].items() if k != "pool"}
+    connection.settings_dict = connection.settings_dict | {"OPTIONS": options}
+    return connection
