@@ -98,7 +98,7 @@ class Rabbit:
         command = ["epmd", "-address", "127.0.0.1", "-port", str(self._epmd_port)]
         with subprocess.Popen(command) as epmd:
             try:
-                until(lambda: _listens(self._epmd_port))
+                until(lambda: listens(self._epmd_port))
                 for number in range(len(self._ports)):
                     self._start(number)
                 yield self
@@ -128,7 +128,7 @@ class Rabbit:
         # The script passes SIGTERM on to its Erlang process, and waits for it.
         (os.killpg if how is signal.SIGKILL else os.kill)(process.pid, how)
         process.wait()
-        until(lambda: not _listens(self._ports[number]))
+        until(lambda: not listens(self._ports[number]))
 
     def _start(self, number: int) -> None:
         (home := self._directory / f"r{number}").mkdir(parents=True, exist_ok=True)
@@ -156,7 +156,7 @@ class Rabbit:
                 stderr=log,
                 start_new_session=True,
             )
-        until(lambda: _listens(self._ports[number]), within_s=180)
+        until(lambda: listens(self._ports[number]), within_s=180)
 
 
 class Redis:
@@ -190,7 +190,7 @@ class Redis:
     def start(self) -> None:
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(self._port), "--save", ""]
         self._process = subprocess.Popen(command, cwd=self._directory, stdout=subprocess.DEVNULL)
-        until(lambda: _listens(self._port))
+        until(lambda: listens(self._port))
 
     def _call(self, *words: str) -> None:
         subprocess.run(["redis-cli", "-u", self.url, *words], check=True, stdout=subprocess.DEVNULL)
@@ -203,7 +203,7 @@ def redis_server(directory: Path) -> Iterator[str]:
         yield server.url
 
 
-def _listens(port: int) -> bool:
+def listens(port: int) -> bool:
     with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
         return True
     return False

@@ -48,24 +48,47 @@ def name() -> str:
     return f"name{next(_numbers)}"
 
 
-@pytest.fixture(scope="module")
-def postgresql_server() -> Iterator[str]:
+class PostgresqlServer:
+    """A server on loopback, which keeps its data when it is restarted."""
+
+    def __init__(self, home: Path) -> None:
+        self.port = free_port()
+        self.url = f"postgresql://postgres@127.0.0.1:{self.port}"
+        self._home = home
+        self._peer = Postgres(self.port)
+        self._peer.prepare(home)
+
+    def start(self) -> None:
+        account = pwd.getpwnam(owner) if (owner := self._peer.owner()) else None
+        user = {"user": account.pw_uid, "group": account.pw_gid} if account else {}
+        command = [*self._peer.command(self._home, durable=True), "-c", "fsync=off"]
+        self._process = subprocess.Popen(command, cwd=self._home, stderr=subprocess.DEVNULL, **user)
+        _wait_until_ready(self._peer, self._process)
+
+    def stop(self) -> None:
+        self._process.send_signal(signal.SIGQUIT)
+        self._process.wait()
+
+
+@contextmanager
+def running_postgresql() -> Iterator[PostgresqlServer]:
     if (reason := Postgres.missing()) and "CHRONOSDB_TEST_POSTGRESQL" not in os.environ:
         pytest.skip(reason)
-    peer = Postgres(free_port())
-    account = pwd.getpwnam(owner) if (owner := peer.owner()) else None
-    user = {"user": account.pw_uid, "group": account.pw_gid} if account else {}
     # Not under pytest's directory, which the server's user cannot enter.
     with tempfile.TemporaryDirectory() as parent:
         (home := Path(parent, "postgresql")).mkdir()
-        peer.prepare(home)
-        command = [*peer.command(home, durable=True), "-c", "fsync=off"]
-        with subprocess.Popen(command, cwd=home, stderr=subprocess.DEVNULL, **user) as process:
-            try:
-                _wait_until_ready(peer, process)
-                yield f"postgresql://postgres@127.0.0.1:{peer.port}"
-            finally:
-                process.send_signal(signal.SIGQUIT)
+        server = PostgresqlServer(home)
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
+
+
+@pytest.fixture(scope="module")
+def postgresql_server() -> Iterator[str]:
+    with running_postgresql() as server:
+        yield server.url
 
 
 def _wait_until_ready(peer: Postgres, process: subprocess.Popen) -> None:
