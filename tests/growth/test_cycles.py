@@ -1,15 +1,10 @@
 """Whatever comes and goes is freed at once, because a node rarely makes a full collection."""
 
-import gc
-from collections import Counter
-
 import pytest
-import trio
 
+from tests.growth.cycles import no_cycles
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
-
-PACKAGES = tuple(f"chronosdb.{name}." for name in ("node", "raft", "sched", "wal"))
 
 
 async def connection(nodes, _db):
@@ -35,13 +30,6 @@ async def topic(_nodes, db):
     await db.delete_topic("brief")
 
 
-def unreachable_parts():
-    """Count by class the node's objects that only a collection frees."""
-    gc.collect()
-    kinds = map(type, gc.garbage)
-    return Counter(kind.__name__ for kind in kinds if str(kind.__module__).startswith(PACKAGES))
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("system", [broker, cluster])
 @pytest.mark.parametrize("life", [connection, group, topic])
@@ -49,14 +37,6 @@ async def test_a_life_cycle_leaves_no_reference_cycle(autojump_clock, system, li
     async with system(autojump_clock) as nodes, nodes.library() as db:
         await db.create_topic("t")
         await db.publish("t", b"")
-        gc.freeze()
-        gc.set_debug(gc.DEBUG_SAVEALL)
-        try:
+        async with no_cycles():
             for _ in range(3):
                 await life(nodes, db)
-            await trio.sleep(3)
-            assert unreachable_parts() == {}
-        finally:
-            gc.set_debug(0)
-            gc.garbage.clear()
-            gc.unfreeze()

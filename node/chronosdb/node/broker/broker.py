@@ -40,7 +40,8 @@ from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import (
     CreateTopic,
@@ -427,12 +428,9 @@ class Broker:
         """
         if self._nursery is None or self._stopping:
             raise Overloaded("the node is starting or stopping; try again soon")
-        reply = Future[T | ChronosError]()
-        self._nursery.start_soon(_reply_with, work, reply)
-        outcome = await reply.get()
-        if isinstance(outcome, ChronosError):
-            raise outcome
-        return outcome
+        start_soon = self._nursery.start_soon
+        result: T = await await_callback(lambda reply: start_soon(_reply_with, work, reply))
+        return result
 
     async def put_group(self, topic: str, group: str, mode: str) -> bool:
         """Create a group in the metadata unless it exists; return whether it was created.
@@ -534,10 +532,13 @@ class Broker:
         logger.info("topic %s was deleted", info.name)
 
 
-async def _reply_with(work: Callable[[], Awaitable[T]], reply: Future[T | ChronosError]) -> None:
+async def _reply_with(
+    work: Callable[[], Awaitable[T]], reply: Callable[[T | ChronosError], None]
+) -> None:
     try:
-        reply.set(await work())
+        reply(await work())
     except ChronosError as error:
-        reply.set(error)
+        drop_frames(error)
+        reply(error)
     except DiskFull as error:
-        reply.set(errors.from_log_error(error))
+        reply(errors.from_log_error(error))

@@ -73,11 +73,13 @@ def weakly(method: Callable[P, T]) -> Callable[P, T | None]:
 
 
 def drop_frames(error: BaseException | None) -> None:
-    """Remove the tracebacks of a handled error and of those that led to it.
+    """Remove the traceback of a handled error, and the errors that led to it.
 
     A traceback refers to the frames that the error has passed. If one of them also holds the error,
     as in a future or a list of results, that is a cycle with all of the request's data in it.
     """
     while error is not None:
         error.__traceback__ = None
-        error = error.__context__
+        for inner in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
+            drop_frames(inner)
+        error.__context__, error = None, error.__context__

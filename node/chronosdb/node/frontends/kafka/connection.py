@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,6 +21,7 @@ from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.runtime.budget import Share
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire.errors import ChronosError, Overloaded, ProtocolError
@@ -80,12 +82,16 @@ class Connection:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, sender)
                     nursery.start_soon(self._handle, receiver, nursery)
-                    await self._outbox.pump(self._progress.set)
+                    # Trio leaves a reference cycle if the body of a nursery raises.
+                    with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                        await self._outbox.pump(self._progress.set)
                     self._scope.cancel()
-        except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as broken:
+            drop_frames(broken)
             logger.debug("a Kafka connection broke or timed out")
         except* ChronosError as group:
             logger.info("closed a Kafka connection from %s: %s", self._host, group.exceptions[0])
+            drop_frames(group)
         finally:
             self._intake.close()
             self._early.close()

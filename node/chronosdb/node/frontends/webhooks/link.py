@@ -9,6 +9,7 @@ import h11
 import trio
 
 from chronosdb.node.frontends.webhooks.request import Headers
+from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire.errors import TlsError
 
@@ -147,7 +148,8 @@ class Link:
         while True:
             try:
                 event = self._http.next_event()
-            except h11.RemoteProtocolError:
+            except h11.RemoteProtocolError as error:
+                drop_frames(error)
                 raise NoResponse(self._protocol_fault()) from None
             if event is not h11.NEED_DATA:
                 return event
