@@ -159,7 +159,9 @@ async def progress(world, model, group):
 
 async def story(world, model, message_id, key):
     told = await world.db.story(TOPIC, message_id, key=key)
-    event = next(iter(model.matches(message_id, key)), None)
+    if model.may_be_found(message_id):
+        return
+    event = next(iter(model.named(message_id, key)), None)
     place = told and (told.event.partition, told.event.offset, told.event.state)
     expect("story", place, event and (event.partition, event.offset, event.state))
     if event is None or event.state != "fired":

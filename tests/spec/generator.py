@@ -70,6 +70,8 @@ TABLE_SEEDS = 500
 SPLIT_SEEDS = 10**9
 #: From this seed on, every second program is about stopping running jobs.
 STOP_SEEDS = 2 * 10**9
+#: From this seed on, unfinished events outlast the dedup window in every program.
+AGING_SEEDS = 3 * 10**9
 #: Above `TABLE_SEEDS`, the multiples of this also pause and resume a queue and its priorities.
 PRIORITY_EVERY = 7
 LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
@@ -114,6 +116,12 @@ THEMES = (
     Theme("limit_pending replace keep advance", {"partitions": 1}, via="transaction", later=0.9),
 )
 STOPPING = Theme("publish cancel receive restart transact release", later=0.1)
+AGING = Theme(
+    "cancel get nack receive advance",
+    {"max_attempts": 12, "forgets": True},
+    later=0.1,
+    expiring=0.05,
+)
 
 
 class Generator:
@@ -122,7 +130,8 @@ class Generator:
         self._left_out = set(LATER_STEPS if seed <= FIXED_SEEDS else ())
         themes = [one for one in THEMES if self._left_out.isdisjoint(one.steps.split())]
         is_stopping = seed >= STOP_SEEDS and seed % 2 == 0
-        self._theme = theme = STOPPING if is_stopping else themes[seed % len(themes)]
+        theme = STOPPING if is_stopping else themes[seed % len(themes)]
+        self._theme = theme = AGING if seed >= AGING_SEEDS else theme
         self._stops = Random(f"stops {seed}")
         self._stop_share = 0.5 * (seed > TABLE_SEEDS)
         cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))

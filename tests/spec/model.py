@@ -31,11 +31,13 @@ class Settings:
     max_attempts: int = 3
     #: "keep", "delete" or "compact".
     cleanup: str = "keep"
+    #: Whether the dedup window is short although the topic keeps everything.
+    forgets: bool = False
 
     @property
     def window(self):
         """The dedup window, which is also the retention and the lifetime of a tombstone."""
-        return 10_000.5 if self.cleanup == "keep" else 2.5
+        return 10_000.5 if self.cleanup == "keep" and not self.forgets else 2.5
 
 
 @dataclass(frozen=True)
@@ -212,11 +214,46 @@ class Model:
         event = self._newest(partition, message_id)
         return event if event and (self._is_reserved(event) or self._is_recent(event)) else None
 
-    def matches(self, message_id, key, home=None):
-        """Return the events that an id and an optional key refer to, the home partition's first."""
+    def named(self, message_id, key):
+        """Return the events that a lookup or a cancel finds. Unfinished ones never age (I38)."""
+
+        def find(partition, message_id):
+            old = self.old_of(partition, message_id)
+            return self.holder(partition, message_id) or next(reversed(old), None)
+
+        return self.matches(message_id, key, find=find)
+
+    def old_of(self, partition, message_id):
+        """Return an id's unfinished events that fired before the dedup window."""
+        return [
+            one
+            for one in self.fired[partition]
+            if one.content.id == message_id and not (one.only_for or one.erased)
+            if not self._is_recent(one)
+            if any(self.state(group, one) in UNFINISHED for group in self.groups.values())
+        ]
+
+    def may_be_found(self, message_id):
+        """Tell whether an id has an old event that a lookup may find or miss; see the README."""
+        return any(
+            one.content.id == message_id
+            and (one.is_shadowed or not self._is_recent(one))
+            and (outcome.lingers or outcome.state in UNFINISHED or one.withdrawn)
+            and (
+                self.state(group, one) not in UNFINISHED
+                or self._is_recent(one)
+                or one.removable
+                or self.may_be_kept(one, None)
+            )
+            for group in self.groups.values()
+            for one, outcome in group.outcomes.items()
+        )
+
+    def matches(self, message_id, key, home=None, find=None):
+        """Return the remembered events of an id and an optional key, the home partition's first."""
         home = self.home(message_id, key) if home is None else home
         order = sorted(range(len(self.logs)), key=lambda partition: partition != home)
-        found = [self.holder(partition, message_id) for partition in order]
+        found = [(find or self.holder)(partition, message_id) for partition in order]
         found = [one for one in found if one and not one.erased and key in {None, one.key}]
         is_exact = found and (found[0].partition, found[0].key) == (home, key)
         return found[:1] if is_exact else found
@@ -398,9 +435,11 @@ class Model:
     def _apply(self, effect):
         content = effect.content
         if effect.verb == "cancel":
-            return self.cancel(content.id, content.key)
+            return self.cancel(
+                content.id, content.key, events=self.matches(content.id, content.key)
+            )
         if effect.verb == "reschedule":
-            answer = self.reschedule(content.id, content.key, content.at)
+            answer = self.reschedule(content.id, content.key, content.at, self.matches)
             has_failed = answer == {"invalid"}
         else:
             called = [] if effect.verb == "publish" else [effect.called]
@@ -446,7 +485,7 @@ class Model:
     def cancel(self, message_id, key, reach="pending", events=None):
         """Cancel the events of an id. `reach` is "pending", "queued", "retries" or "running"."""
         answers = []
-        for event in self.matches(message_id, key) if events is None else events:
+        for event in self.named(message_id, key) if events is None else events:
             event.cancelled_again |= event.state == "cancelled"
             self._cancel(event)
             if event.state == "cancelled":
@@ -466,6 +505,7 @@ class Model:
     def earlier(self, newest, key):
         """Return the unfinished events that had the id of `newest`, under `key` if that is given."""
         events = self.unfinished_of(newest.partition, newest.content.id)
+        events += self.old_of(newest.partition, newest.content.id)
         return [one for one in events if one is not newest and key in {None, one.key}]
 
     def cancel_from_kafka(self, message_id, key, partition):
@@ -474,9 +514,9 @@ class Model:
         events = self.matches(message_id, key, partition) if key else filter(None, everywhere)
         self.cancel(message_id, key, events=list(events))
 
-    def reschedule(self, message_id, key, at):
+    def reschedule(self, message_id, key, at, find=None):
         due = self.now if at is None else at
-        events = self.matches(message_id, key)
+        events = (find or self.named)(message_id, key)
         if any(self.outlives(event, due) for event in events):
             return {"invalid"}
         names = {"pending": "rescheduled", "cancelled": "cancelled", "fired": "already_fired"}

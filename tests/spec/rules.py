@@ -225,7 +225,9 @@ class Rules:
         model = self.model
         if reach != "pending" and model.now < model.leases_unknown_until:
             return
-        if reach != "pending" and any(map(model.may_seem_unstarted, model.matches(id, key))):
+        if reach != "pending" and any(map(model.may_seem_unstarted, model.named(id, key))):
+            return
+        if model.may_be_found(id):
             return
         if reach != "pending" and self._has_hidden_events(id, key):
             return
@@ -259,13 +261,15 @@ class Rules:
     def _has_hidden_events(self, id, key):  # noqa: A002
         """Tell whether an id has unfinished events behind one that is erased or has another key."""
         model = self.model
-        found = {one.partition for one in model.matches(id, key)}
+        found = {one.partition for one in model.named(id, key)}
         others = (index for index in range(len(model.logs)) if index not in found)
         events = (one for index in others for one in model.unfinished_of(index, id))
         return any(key in {None, one.key} for one in events)
 
     async def reschedule(self, via, id, key, at):  # noqa: A002
         model = self.model
+        if model.may_be_found(id):
+            return
         events = self.model.matches(id, key)
         if len(events) > 1 and any(model.outlives(one, at or model.now) for one in events):
             return  # The others may or may not move.
@@ -322,9 +326,11 @@ class Rules:
         self._cover("get", self._named(id, key))
         found = [
             (one.partition, one.offset, one.state, one.content.payload)
-            for one in self.model.matches(id, key)
+            for one in self.model.named(id, key)
         ]
-        expect("get", await self._via(via).get(id, key), next(iter(found), None))
+        answer = await self._via(via).get(id, key)
+        if not self.model.may_be_found(id):
+            expect("get", answer, next(iter(found), None))
         expect("count", await self._via(via).count_pending(key), len(self.model.pending(key)))
 
     async def erase(self, via, key):

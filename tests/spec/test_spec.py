@@ -9,7 +9,14 @@ from chronosdb.client import Client
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from tests.spec import coverage, state_table
 from tests.spec.audit import Disagreement
-from tests.spec.generator import FIXED_SEEDS, PRIORITY_EVERY, SPLIT_SEEDS, STOP_SEEDS, THEMES
+from tests.spec.generator import (
+    AGING_SEEDS,
+    FIXED_SEEDS,
+    PRIORITY_EVERY,
+    SPLIT_SEEDS,
+    STOP_SEEDS,
+    THEMES,
+)
 from tests.spec.model import Model, Settings
 from tests.spec.programs import Program, explore, run, shrink
 from tests.spec.rules import Rules
@@ -108,3 +115,9 @@ def test_the_model_imports_only_the_standard_library():
 def test_the_manuals_table_of_states_is_current():
     hint = "run python -m tests.spec.state_table"
     assert state_table.PAGE.read_text() == state_table.current_page(), hint
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", soak_after(6, range(AGING_SEEDS, AGING_SEEDS + 30)))
+def test_old_events_agree_with_the_model(seed):
+    agrees(seed, 1)

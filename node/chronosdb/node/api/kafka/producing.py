@@ -95,9 +95,10 @@ async def cancel_elsewhere(
     batch = effects.batch
 
     async def is_here(i: int) -> bool:
-        if (found := await partition.read(partition.find, batch.message_id(i))) is None:
+        [offset] = await partition.offsets_of([batch.message_id(i)])
+        if offset is None or not partition.may_show(offset):
             return False
-        stored, row, _ = await partition.events.one(found.offset)
+        stored, row, _ = await partition.events.one(offset)
         return stored.batch.key(row) == batch.key(i)
 
     rows = [
