@@ -59,6 +59,7 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--splits", is_flag=True, help="Also split a topic, and interrupt that in every phase."
 )
+@click.option("--removals", is_flag=True, help="Also delete topics while chores work on them.")
 @click.option(
     "--machines", is_flag=True, help="Add, remove and lose whole machines and racks instead."
 )
@@ -82,6 +83,7 @@ def main(
     mishaps: bool,
     machines: bool,
     splits: bool,
+    removals: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
@@ -102,6 +104,7 @@ def main(
         mishaps=mishaps,
         machines=machines,
         splits=splits,
+        removals=removals,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -118,6 +121,7 @@ def main(
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
     options += " --entrances" * entrances + " --machines" * machines + " --splits" * splits
+    options += " --removals" * removals
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

@@ -30,6 +30,7 @@ from tests.simulation.mishaps import scenario, with_mishaps
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
+from tests.simulation.removals import Remover
 from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.splits import INTERRUPTED, SplitsWorkload
 from tests.simulation.steerer import Steerer
@@ -80,6 +81,7 @@ def run(
     keys: bool = False,
     entrances: bool = False,
     splits: bool = False,
+    removals: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
     mishaps: bool = False,
@@ -100,6 +102,7 @@ def run(
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
             config = replace(config, keys=config.keys or keys, entrances=entrances)
+            config = replace(config, removals=removals)
             if splits:
                 config = replace(config, splits=True, faults={**config.faults, INTERRUPTED: 0.5})
             if sick_disks:
@@ -193,6 +196,7 @@ async def _scenario(world: World, trouble_s: float) -> None:
         if growing := SplitsWorkload(world) if world.swarm.splits else None:
             await growing.create(db.client)
             actors += growing.actors
+        actors += [Remover(world)] if world.swarm.removals else []
     async with trio.open_nursery() as living:
         workloads = [one for one in (keys, entrances) if one is not None]
         for workload in workloads:

@@ -119,6 +119,8 @@ class Swarm:
     entrances: bool = False
     #: Whether a topic is split again and again, beside the rest.
     splits: bool = False
+    #: Whether further topics come and go.
+    removals: bool = False
     #: Whether the run is one of `mishaps.py` instead.
     mishaps: bool = False
     #: Whether the run is one of `domains.py` instead.

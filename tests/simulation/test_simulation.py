@@ -130,3 +130,10 @@ def test_splits_survive_faults(nodes: int, seed: int) -> None:
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:
     """Debug with `python -m tests.simulate --mishaps --trouble 10 --verbose --nodes N --seed N`."""
     assert run(seed, trouble_s=10, nodes=nodes, mishaps=True).violations == ()
+
+
+@pytest.mark.parametrize("seed", soak_after(1, range(1, 4)))
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.long
+def test_topics_come_and_go(nodes: int, seed: int) -> None:
+    assert run(seed, trouble_s=6, nodes=nodes, removals=True).violations == ()
