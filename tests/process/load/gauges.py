@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import statistics
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -40,9 +42,8 @@ class Gauges:
 def folder_bytes(folder: Path) -> int:
     """Return the total size of a directory's files, ignoring any deleted during the scan."""
     total = 0
-    for path in folder.rglob("*"):
-        try:
-            total += path.stat().st_size if path.is_file() else 0
-        except OSError:
-            continue
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(OSError):
+                total += Path(parent, name).stat().st_size
     return total

@@ -40,6 +40,11 @@ def _job(number: int) -> dict[str, Any]:
     return {"id": number, "gate": None, "due_ms": now_ms() + 500, "text": "x" * 1000}
 
 
+def _recent() -> dict[str, Any]:
+    """Return the start of a replay that retention does not overtake."""
+    return {"by": "published", "start": now_ms() - 20_000}
+
+
 class Traffic:
     """The activities. They leave nothing behind that retention does not delete."""
 
@@ -83,8 +88,9 @@ class Traffic:
 
     async def dashboard(self, number: int) -> None:
         async with self.api(number) as api:
-            for path in ("/cluster", "/timeline", "/topics/timers/events", "/topics/kafka/replay"):
+            for path in ("/cluster", "/timeline", "/topics/timers/events"):
                 await api.get(path)
+            await api.get("/topics/kafka/replay", params=_recent())
 
     async def kafka_client(self, number: int) -> None:
         """Let a producer and a consumer group come and go."""
@@ -162,7 +168,7 @@ class Traffic:
             with trio.move_on_after(0.3):
                 await api.post("/topics/timers/groups/g/pull", json={"wait": "20s"})
         async with self._connect(self._settings["token"]) as db:
-            async for _ in db.replay("python", follow=True):
+            async for _ in db.replay("python", follow=True, **_recent()):
                 break
 
     def api(self, number: int) -> httpx.AsyncClient:
