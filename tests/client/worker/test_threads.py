@@ -21,6 +21,11 @@ from tests.client.worker.support import run_for, worker_of
 
 
 class Connection:
+    def close(self):
+        pass
+
+
+class Tenant:
     pass
 
 
@@ -49,6 +54,7 @@ async def test_each_thread_has_one_cache_of_its_own(db, is_async):
         (Connection, True),
         (lambda: {"eu": Connection()}, True),
         (lambda: "acme", False),
+        (Tenant, False),
         (lambda: UUID(int=7), False),
         (lambda: {"tenant": 7, "span": Connection()}, False),
         (lambda: object.__new__(HttpRequest), False),

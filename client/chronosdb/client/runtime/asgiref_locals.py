@@ -15,11 +15,11 @@ from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar, copy_context
 from copy import copy
-from dataclasses import is_dataclass
 from enum import Enum
 from gettext import NullTranslations
+from inspect import iscoroutinefunction
 from numbers import Number
-from types import ModuleType, NoneType, SimpleNamespace
+from types import ModuleType, NoneType
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -38,12 +38,9 @@ _CONSTANTS: Final = (
     *(dt.tzinfo, NullTranslations, ModuleType, type),
 )
 _COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
-#: An async client is bound to an event loop, which ends with the call.
-_PER_CALL: Final = (*_CONSTANTS, *_COLLECTIONS, SimpleNamespace, AbstractAsyncContextManager)
-#: A SQL connection is in a context variable only if it belongs to such a loop.
-_DJANGO_PER_CALL: Final = frozenset(
-    {"Model", "AnonymousUser", "HttpRequest", "LazyObject", "Promise", "BaseDatabaseWrapper"}
-)
+#: Django's classes that belong to one call although they may have `close`. A SQL connection is in
+#: a context variable only if it belongs to an event loop, which ends with the call.
+_DJANGO_PER_CALL: Final = frozenset({"Model", "HttpRequest", "BaseDatabaseWrapper"})
 
 
 def current_locals() -> Locals:
@@ -71,7 +68,7 @@ class ThreadLocals:
             inherited = self._inherited[variable] = {
                 name: value
                 for name, value in attributes.items()
-                if issubclass(type(value), _CONSTANTS) or shared.get(name) is not value
+                if shared.get(name) is not value or _is_inherited(value, storage)
             }
             variable.set(_storage_like(storage, dict(inherited)))
         for variable, storage in self._kept.items():
@@ -119,15 +116,29 @@ def _storage_like(storage: Any, attributes: _Attributes) -> Any:
     return own
 
 
+def _is_inherited(value: Any, storage: Any) -> bool:
+    """Tell whether threads see a value that the program set before it started its worker.
+
+    Where the storage is a dict, asgiref itself shows them everything, and only resources are hidden.
+    """
+    if isinstance(storage, dict):
+        return not _is_resource(value)
+    return issubclass(type(value), _CONSTANTS)
+
+
 def _is_resource(value: Any) -> bool:
-    """Tell whether a value is not data, or is a collection of only such values."""
+    """Tell whether a value is a blocking client or connection, or a collection of only such."""
     kind = type(value)  # `isinstance` would evaluate a lazy object.
     if not issubclass(kind, _COLLECTIONS):
-        return not _is_per_call(kind)
+        return _is_client(kind)
     members = value.values() if issubclass(kind, dict) else value
-    return bool(members) and not any(_is_per_call(type(one)) for one in members)
+    return bool(members) and all(_is_client(type(one)) for one in members)
 
 
-def _is_per_call(kind: type) -> bool:
+def _is_client(kind: type) -> bool:
+    """Recognize a client by its `close`. Anything else may be a tenant, which must not leak."""
+    close = getattr(kind, "close", None)
+    if not callable(close) or iscoroutinefunction(close):
+        return False
     of_django = {base.__name__ for base in kind.__mro__ if base.__module__.startswith("django.")}
-    return issubclass(kind, _PER_CALL) or is_dataclass(kind) or bool(of_django & _DJANGO_PER_CALL)
+    return not (issubclass(kind, AbstractAsyncContextManager) or of_django & _DJANGO_PER_CALL)
