@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.growth.measuring import GROWTH_MAX, growth
+from tests.growth.aging import costs_after
+from tests.growth.measuring import GROWTH_MAX, growth, lines
 from tests.growth.table import ROWS
 
 
@@ -13,3 +14,10 @@ from tests.growth.table import ROWS
 def test_the_cost_of_an_item_does_not_grow_with_their_number(name, share):
     found = growth(name, ROWS[name][1] // share // 10 * 10)
     assert {phase: one for phase, one in found.items() if one[0] > GROWTH_MAX} == {}
+
+
+@pytest.mark.long
+def test_no_listing_costs_more_on_an_aged_node():
+    """Both logs exceed one step of a search, whose cost grows only up to that size."""
+    fresh, aged = (costs_after(days, 200, lines) for days in (10, 50))
+    assert [name for name in fresh if aged[name] > GROWTH_MAX * fresh[name]] == []

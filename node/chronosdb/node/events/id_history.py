@@ -62,11 +62,19 @@ class _Search:
         return True
 
 
-def first_unsettled(leader: Partition) -> int:
-    """Return the position below which every group has settled all events."""
-    first = leader.history().state.trimmed_position
-    groups = leader.groups
-    return max(first, min((group.cursor.low for group in groups.values()), default=0))
+def first_unsettled(leader: Partition, start: int = 0) -> int:
+    """Return the first position from `start` on that some group has not settled."""
+    start = max(start, leader.history().state.trimmed_position)
+    cursors = (group.cursor for group in leader.groups.values())
+    return min((cursor.next_unsettled(start) for cursor in cursors), default=start)
+
+
+def unsettled_end(leader: Partition, start: int, stop: int) -> int:
+    """Shorten a range of positions, so that it ends after the last that a group has not settled."""
+    if start >= stop:
+        return stop
+    spans = (group.cursor.unsettled_spans(start, stop) for group in leader.groups.values())
+    return min(stop, max((own[-1][1] for own in spans if own), default=stop))
 
 
 async def unfinished_among(

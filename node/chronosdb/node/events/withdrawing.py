@@ -209,10 +209,10 @@ class Withdrawer:
         if request.after is None or not request.after[0]:
             return await self._cancel_pending(leader, request, wanted)
         # The pending events came first, so one that fires meanwhile is found here.
-        start = max(request.after[1], id_history.first_unsettled(leader))
+        start = id_history.first_unsettled(leader, request.after[1])
         end = min(request.after[2], leader.end_position)
         size = max(1, min(request.limit, _page_size(leader)))
-        stop = min(start + size, end)
+        stop = id_history.unsettled_end(leader, start, min(start + size, end))
         count = 0
         if start < stop:
             reader = leader.events.reader()
@@ -225,6 +225,7 @@ class Withdrawer:
                 leader, positions, {}, retries=retries, dry_run=request.dry_run, stopped_by=user
             )
             count = len(RunSet(run for runs in _changed(leader, plan) for run in runs))
+        stop = id_history.first_unsettled(leader, stop)
         return m.WithdrawnWhere(NO_REQUEST, count, (True, stop, end) if stop < end else None)
 
     async def _cancel_pending(
