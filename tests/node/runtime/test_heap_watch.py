@@ -45,3 +45,21 @@ async def test_a_steady_heap_is_not_collected(watched):  # noqa: ARG001
     cycle = weakref.ref(Cycle())
     await trio.sleep(10)
     assert cycle() is not None
+
+
+@pytest.mark.long
+async def test_frozen_garbage_is_collected_once_the_heap_has_doubled(clock, nursery, monkeypatch):  # noqa: ARG001
+    heap = [2**30]
+    monkeypatch.setattr(heap_watch.HeapWatch, "_measure", lambda _: heap_watch._Heap(heap[0], 0))
+    monkeypatch.setattr(heap_watch, "_SLOW_S", 0)
+    monkeypatch.setattr(heap_watch, "_CPU_SHARE", 1)
+    nursery.start_soon(heap_watch.HeapWatch().run)
+    kept = [Cycle()]
+    cycle = weakref.ref(kept[0])
+    alive = []
+    for _ in range(3):
+        heap[0] += heap[0] // 3
+        await trio.sleep(2)
+        kept.clear()
+        alive.append(cycle() is not None)
+    assert alive == [True, True, False]
