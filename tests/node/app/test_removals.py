@@ -115,7 +115,7 @@ def cases():
     ]
     for system, removal in removals:
         for nth in (1, 2, 4):
-            mark = pytest.mark.long if system is broker and nth == 1 else pytest.mark.soak
+            mark = pytest.mark.long if system is broker and nth == 2 else pytest.mark.soak
             yield pytest.param(system, removal, nth, marks=mark)
 
 

@@ -60,7 +60,9 @@ async def test_one_skipped_occurrence_is_not_reported(node, db):
 async def test_a_blocked_schedule_is_reported_until_its_run_ends(node, db):
     await block(node, db, 2)
     [notice] = await notices(db)
-    assert (notice.kind, notice.topic, notice.group) == ("schedule_skipping", "t", "office")
+    assert notice.kind == "schedule_skipping"
+    assert notice.topic == "t"
+    assert notice.group == "office"
     assert (await gauges(node))["schedule_skipping"] == 1
     async with db.consume("t", group="office", mode="shared") as events:
         await (await anext(events)).ack()
