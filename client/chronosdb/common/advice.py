@@ -2,7 +2,7 @@
 
 An error can come from any layer of any node, none of which knows the user's interface. So messages
 give their advice in terms of the Python client, and any other interface rewords the ending of a
-message before it shows it.
+message before it shows it. Released commands and nodes match the same endings, so these must not change.
 """
 
 from __future__ import annotations

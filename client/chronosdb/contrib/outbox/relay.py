@@ -271,5 +271,6 @@ def _is_refusal(error: ChronosError) -> bool:
     if isinstance(error, AuthError):
         return "needs" in error.details
     if isinstance(error, Conflict):
-        return "needs feature level" in error.message
+        # A node before 0.9.0 says so only in its message.
+        return "feature_level" in error.details or "needs feature level" in error.message
     return isinstance(error, (NotFound, InvalidArgument))

@@ -14,6 +14,7 @@ from typing import Final
 
 from chronosdb.raft import GroupInfo
 
+#: A stored format, which must never be reworded; see raft/FORMAT.md.
 _EXEMPTION: Final = "resumed during its queue's pause, which began at "
 #: By the integration's group: what it appends to the name of a queue's own topic.
 _SUFFIXES: Final = {

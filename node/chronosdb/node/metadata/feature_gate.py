@@ -15,5 +15,6 @@ def require_level(view: ClusterView, level: FeatureLevel, action: str) -> None:
     if view.feature_level < level:
         raise Conflict(
             f"{action} needs feature level {level}, but the cluster is at level"
-            f" {view.feature_level}: upgrade every node, then run `chronos cluster upgrade finalize`"
+            f" {view.feature_level}: upgrade every node, then run `chronos cluster upgrade finalize`",
+            details={"feature_level": int(level)},
         )
