@@ -17,7 +17,7 @@ OF_SHARE := -p tests.compat.selection --share $(or $(SHARE),0 1)
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal torture mixed cluster-load outages upgrade-test released compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -132,6 +132,9 @@ outages: $(READY) ## let every kind of consumer meet every kind of outage (about
 upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
 	$(BIN)/python -m tests.process.machine_upgrade
+
+released: $(READY) ## check that the data, interfaces and programs of every release still work (about 5 minutes)
+	$(BIN)/python -m tests.released
 
 compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
 	$(BIN)/python -m tests.compat

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
+_RECORDED = "tests/released/*/program.py"
 SOURCE_FOLDERS = ("client", "node", "raft", "sched", "wal")
 PACKAGES = (
     "client/chronosdb/client",
@@ -52,7 +53,10 @@ SEAMS = {
 def python_files(*folders: str) -> list[str]:
     """List the Python files in these folders, relative to the repository root."""
     paths = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
-    return sorted(str(path.relative_to(ROOT)) for path in paths if "node_modules" not in path.parts)
+    ours = (
+        path for path in paths if "node_modules" not in path.parts and not path.match(_RECORDED)
+    )
+    return sorted(str(path.relative_to(ROOT)) for path in ours)
 
 
 SOURCES = python_files(*SOURCE_FOLDERS)
