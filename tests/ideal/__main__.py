@@ -25,7 +25,7 @@ def _seeds(_context, _parameter, text):
 def _try(seed):
     logging.disable(logging.WARNING)  # Workers and nodes complain of their abrupt end.
     workload = workload_of(seed)
-    return repr(workload), compare(workload)
+    return f"{workload} and {len(workload.idle)} idle topics", compare(workload)
 
 
 def _summary(results):
@@ -34,11 +34,14 @@ def _summary(results):
         worst = {
             seed: max((one for one in figures if one.name == name), key=lambda one: one.share)
             for seed, figures in results.items()
+            if any(one.name == name for one in figures)
         }
+        if not worst:
+            continue
         seed = max(worst, key=lambda one: worst[one].share)
         table.add_row(
             name,
-            f"{factor} times + {slack_s} s",
+            f"{factor} times + {slack_s} s" if slack_s else str(factor),
             str(sum(one.share > 1 for one in worst.values())),
             f"{median(one.share for one in worst.values()):.2f}",
             f"{worst[seed].share:.2f}",

@@ -9,19 +9,28 @@ from random import Random
 from statistics import fmean
 from typing import NamedTuple
 
-from tests.ideal.model import run_ideal
+from tests.ideal.model import TurnQueue, run_ideal
 from tests.ideal.real import run_real
-from tests.ideal.workloads import LONGEST_S, draw
+from tests.ideal.turns import has_full_buffers, longest_turns_s
+from tests.ideal.workloads import LONGEST_S, draw, draw_busy
 
 #: A figure may be this many times the ideal queue's, plus this many seconds.
-TOLERANCES = {"mean": (1.2, 0.1), "p99": (1.5, 1.0), "total": (1.1, 1.0)}
+TOLERANCES = {
+    "mean": (1.2, 0.1),
+    "p99": (1.5, 1.0),
+    "total": (1.1, 1.0),
+    "partition": (3, 1.0),
+    "key": (3, 1.0),
+    "deliveries": (1.5, 0),
+}
 
 
 class Figure(NamedTuple):
-    """The mean or p99 wait of one priority, or the total time until all events have started."""
+    """One of the `TOLERANCES`. All are times, except the deliveries per start."""
 
     name: str
-    priority: int | None
+    #: A priority, the name of a topic, or None for the whole workload.
+    subject: int | str | None
     real_s: float
     ideal_s: float
 
@@ -32,23 +41,51 @@ class Figure(NamedTuple):
         return self.real_s / (factor * self.ideal_s + slack_s)
 
     def __str__(self):
-        what = self.name if self.priority is None else f"{self.name} of priority {self.priority}"
+        if self.name == "deliveries":
+            return f"a start takes {self.real_s:.2f} deliveries"
+        what = self.name if self.subject is None else f"{self.name} of priority {self.subject}"
+        if isinstance(self.subject, str):
+            what = f"the longest wait of a {self.name} of {self.subject}"
         return f"{what} is {self.real_s:.3f} s, and ideally {self.ideal_s:.3f} s"
 
 
 def workload_of(seed):
     """Return a seed's workload. It is drawn again if it is too long, or chance would decide."""
     rng = Random(seed)
-    return next(one for _ in count() if _is_usable(one := draw(rng), rng))
+    family = draw if seed % 3 else draw_busy
+    return next(one for _ in count() if _is_usable(one := family(rng), rng))
 
 
 def compare(workload):
     """Run a workload on both queues. An event that never starts counts as starting very late."""
     limit_s = 60 + 5 * max(map(max, run_ideal(workload, _spread(workload))))
-    starts_s, owners = run_real(workload, limit_s)
+    starts_s, owners, wasted_s = run_real(workload, limit_s)
     starts_s = [[limit_s if at_s is None else at_s for at_s in own] for own in starts_s]
     owners = [[workload.workers - 1 if one is None else one for one in own] for own in owners]
-    return _figures(workload, starts_s, run_ideal(workload, owners))
+    return [
+        *_figures(workload, starts_s, run_ideal(workload, owners)),
+        *turn_figures(workload, starts_s, run_ideal(workload, owners, kind=TurnQueue)),
+        delivery_figure(starts_s, wasted_s),
+    ]
+
+
+def turn_figures(workload, real_s, ideal_s):
+    """Compare each topic's longest waits for a turn."""
+    for topic, real, ideal in zip(workload.topics, real_s, ideal_s, strict=True):
+        ideals_s = longest_turns_s(topic, ideal)
+        if has_full_buffers(workload, topic):
+            pairs = zip(ideal, topic.events, strict=True)
+            ideals_s["partition"] = max(at_s - event.due_s for at_s, event in pairs)
+        for name, wait_s in longest_turns_s(topic, real).items():
+            yield Figure(name, topic.name, wait_s, ideals_s[name])
+
+
+def delivery_figure(starts_s, wasted_s):
+    """Count the deliveries per start. In the first quarter, the workers' speed is still unknown."""
+    times_s = sorted(at_s for own in starts_s for at_s in own)
+    steady_s = times_s[len(times_s) // 4 :]
+    wasted = sum(at_s > steady_s[0] for at_s in wasted_s)
+    return Figure("deliveries", None, 1 + wasted / len(steady_s), 1)
 
 
 def _is_usable(workload, rng):

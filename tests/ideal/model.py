@@ -56,9 +56,17 @@ class _Queue:
         if self._tokens < 1 or worker < topic.first_worker:
             return None
         waiting = self._waiting[worker if topic.mode == "ordered" else None]
+        return self._choose(waiting)
+
+    def _choose(self, waiting):
+        topic = self.topic
         if topic.mode == "fair":
             return min(waiting, key=lambda n: self._turns[topic.events[n].key], default=None)
         return next((n for n in waiting if topic.events[n].key not in self.busy_keys), None)
+
+    def rank(self, number):
+        """Return an event's place among those of other topics with the same priority."""
+        return self.topic.events[number].due_s
 
     def start(self, number, now_s):
         """Start an event, and return when it ends."""
@@ -72,12 +80,36 @@ class _Queue:
         return now_s + next(self._lengths_s)
 
 
-def run_ideal(workload, owners, shuffle=None):
+class TurnQueue(_Queue):
+    """A topic that takes turns with the others, and whose partitions take turns too."""
+
+    def __init__(self, topic, owners):
+        super().__init__(topic, owners)
+        self._last_start = (-math.inf, 0)
+        self._partitions = list(range(topic.partitions))
+
+    def _choose(self, waiting):
+        for partition in self._partitions:
+            own = [n for n in waiting if self.topic.places[n] == partition]
+            if (number := super()._choose(own)) is not None:
+                return number
+        return None
+
+    def rank(self, _number):
+        return self._last_start
+
+    def start(self, number, now_s):
+        self._last_start = (now_s, next(self._places))
+        self._partitions.sort(key=self.topic.places[number].__eq__)
+        return super().start(number, now_s)
+
+
+def run_ideal(workload, owners, shuffle=None, kind=_Queue):
     """Return when each event of each topic starts. `owners` has the worker of each, by topic.
 
     `shuffle` can change which of the free slots is used next.
     """
-    queues = [_Queue(topic, own) for topic, own in zip(workload.topics, owners, strict=True)]
+    queues = [kind(topic, own) for topic, own in zip(workload.topics, owners, strict=True)]
     free = [worker for _ in range(workload.slots) for worker in range(workload.workers)]
     running = []
     now_s = 0.0
@@ -100,9 +132,9 @@ def run_ideal(workload, owners, shuffle=None):
 
 
 def _most_urgent(queues, free):
-    """Choose by priority, then by due time, and then the slot that has been free for longest."""
+    """Choose by priority, then by rank, and then the slot that has been free for longest."""
     choices = (
-        (-queue.topic.priority, queue.topic.events[number].due_s, place, index, number, worker)
+        (-queue.topic.priority, queue.rank(number), place, index, number, worker)
         for place, worker in enumerate(dict.fromkeys(free))
         for index, queue in enumerate(queues)
         if (number := queue.first(worker)) is not None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import gc
 from contextlib import AsyncExitStack
+from unittest.mock import patch
 
 import trio
 
 from chronosdb.client import Seams, Worker, connect, prepare_event
 from chronosdb.node.configuration.config import Address
+from chronosdb.node.groups.subscription import Subscription
 from chronosdb.testing.network import AnyioStream
 from chronosdb.testing.random_source import Random
 from tests.simulation.computer import Computer, RepairRegion
@@ -49,6 +51,22 @@ class _Run:
         #: By topic and event: when it started, and on which worker.
         self.starts_s = [[None] * len(topic.events) for topic in workload.topics]
         self.owners = [[None] * len(topic.events) for topic in workload.topics]
+        #: When each event was last delivered, and the times of the deliveries before that.
+        self._delivered_s = {}
+        self.wasted_s = []
+
+    def watch_deliveries(self):
+        deliver = Subscription.deliver
+
+        def watched(member, message, count):
+            for position in () if self._all_started.is_set() else message.positions.cast("q"):
+                event = member.topic, message.partition, position
+                if event in self._delivered_s:
+                    self.wasted_s.append(self._delivered_s[event])
+                self._delivered_s[event] = trio.current_time() - self._zero_s
+            deliver(member, message, count)
+
+        return patch.object(Subscription, "deliver", watched)
 
     async def play(self, limit_s):
         for node in self.nodes:
@@ -57,7 +75,7 @@ class _Run:
             await node.settled()
         async with AsyncExitStack() as stack:
             db = await stack.enter_async_context(self._connect())
-            for topic in self._workload.topics:
+            for topic in (*self._workload.topics, *self._workload.idle):
                 await db.create_topic(topic.name, topic.partitions)
             for number in range(self._workload.workers):
                 own = await stack.enter_async_context(self._connect())
@@ -77,8 +95,9 @@ class _Run:
             founders = tuple((one, Address(one, 9001)) for one in self._names)
             settings |= {"cluster_name": "blue", "initial_cluster": founders, "node_id": name}
             settings["peer_advertise"] = Address(name, 9001)
+        detour_s = self._workload.detours_s[self._names.index(name)]
         for link in (self._network.link("client", name), self._network.link(name, "client")):
-            link.latency_s += self._workload.round_trip_s / 2
+            link.latency_s += (self._workload.round_trip_s + detour_s) / 2
         random = Random(self._random.random())
         return Computer(self._around, settings, name=name, start_ms=_EPOCH_MS, random=random)
 
@@ -100,7 +119,7 @@ class _Run:
 
     def _worker(self, number):
         slots = self._workload.slots
-        topics = self._workload.topics
+        topics = (*self._workload.topics, *self._workload.idle)
         worker = Worker(grace=0, concurrency=slots if len(topics) > 1 else None)
         for index, topic in enumerate(topics):
             if number >= topic.first_worker:
@@ -133,17 +152,21 @@ class _Run:
 
 
 def run_real(workload, limit_s):
-    """Return when each event of each topic starts, or None if not by `limit_s`, and its worker."""
+    """Return when each event of each topic starts, or None if not by `limit_s`, and its worker.
+
+    Also return the times of the deliveries that led to no start.
+    """
     clock = LeapingClock()
 
     async def main():
         async with trio.open_nursery() as nursery:
             run = _Run(workload, clock, nursery)
-            await run.play(limit_s)
+            with run.watch_deliveries():
+                await run.play(limit_s)
             for node in run.nodes:
                 await node.kill()
             nursery.cancel_scope.cancel()
-        return run.starts_s, run.owners
+        return run.starts_s, run.owners, run.wasted_s
 
     # Garbage collection would run finalizers at times that depend on earlier runs.
     gc.collect()

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import accumulate
 from random import Random
 from typing import NamedTuple
+
+from chronosdb.wire import partition_for
 
 #: By the number of nodes: the virtual time of a workload. It costs CPU time even without events.
 LONGEST_S = {1: 900, 3: 40}
@@ -33,6 +36,14 @@ class Topic:
     #: How its events and lengths were drawn.
     about: str = ""
 
+    @cached_property
+    def places(self):
+        """The partition of each event. Its id is its number."""
+        return [
+            partition_for(None if key is None else b"%d" % key, b"%d" % number, self.partitions)
+            for number, (_, key) in enumerate(self.events)
+        ]
+
 
 @dataclass(frozen=True)
 class Workload:
@@ -42,6 +53,10 @@ class Workload:
     topics: list[Topic]
     round_trip_s: float = 0.0
     nodes: int = 1
+    #: What each node adds to the round trip.
+    detours_s: tuple[float, ...] = (0.0, 0.0, 0.0)
+    #: Topics without events, which the workers handle too.
+    idle: tuple[Topic, ...] = field(default=(), repr=False)
 
 
 def draw(rng: Random) -> Workload:
@@ -82,6 +97,40 @@ def draw(rng: Random) -> Workload:
     return Workload(workers, slots, topics, rng.choice((0.0, 0.01)), nodes)
 
 
+def draw_busy(rng: Random) -> Workload:
+    """Draw 2 to 30 topics, of which several have a backlog, one may be steady, and the rest are idle."""
+    workers = rng.choice((1, 2, 2, 2, 3, 4, 6))
+    slots = rng.choice((1, 1, 2, 4))
+    nodes = rng.choice((1, 3))
+    total = round(_between(rng, 2, 30))
+    busy = rng.randint(2, min(total, 20 if nodes == 1 else 6))
+    count = 240 // busy
+    rounds = count * busy / (workers * slots)
+    length_s = _between(rng, 0.03, min(3, 1.5 * LONGEST_S[nodes] / rounds))
+    spread = rng.choice(("even", "even", "exponential", "some long"))
+    shapes = [rng.choice(("backlog", "flood"))] + ["backlog"] * (busy - 1)
+    shapes += ["steady"] * (total > busy and rng.random() < 0.5)
+    topics = []
+    for number, shape in enumerate(shapes):
+        mode = rng.choice(("shared", "fair") if shape == "flood" else ("shared",) * 4 + ("fair",))
+        own = 30 if shape == "steady" else count
+        events = _events(rng, shape, own, rounds * length_s, 12 if mode == "fair" else None)
+        topics.append(
+            Topic(
+                f"t{number}",
+                events,
+                [length_s * _factor(rng, spread) for _ in events],
+                5 if shape == "steady" else 0,
+                mode,
+                partitions=rng.choice((3, 3, 6) if shape == "flood" else (1, 3, 3, 6)),
+                about=f"{own} jobs of {length_s:.3f} s, {spread}, {shape}",
+            )
+        )
+    idle = [Topic(f"t{n}", [], [], rng.choice((0, 0, 5))) for n in range(len(topics), total)]
+    detours_s = rng.sample((0.0, 0.002, 0.01, 0.025, 0.05), nodes)
+    return Workload(workers, slots, topics, 0.0, nodes, tuple(detours_s), tuple(idle))
+
+
 def _between(rng, low, high):
     """Draw a number so that each order of magnitude is equally likely."""
     return math.exp(rng.uniform(math.log(low), math.log(high)))
@@ -97,6 +146,9 @@ def _factor(rng, spread):
 
 
 def _events(rng, shape, count, span_s, keys):
+    if shape == "flood":  # One key has a backlog, and the others come due while that lasts.
+        others = _events(rng, "steady", count // 4, span_s / 2, 12)
+        return [Event(0.0, 12)] * (count - len(others)) + others
     size = {"backlog": count, "bursts": 20, "steady": 1}[shape]
     gaps_s = [
         0.0 if n % size or not n else rng.expovariate(count / span_s / size) for n in range(count)
