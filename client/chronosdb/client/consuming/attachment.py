@@ -6,6 +6,7 @@ which let the node send more events, are combined too.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -101,6 +102,8 @@ class Attachment:
         self.starts: Starts | None = None
         #: None unless the node has sent `Sharing`.
         self.window: Window | None = None
+        #: When an event of this node last started. The node that has waited longest is asked next.
+        self.started_s = -math.inf
         self.permits = Permits(connection, subscription)
         #: How long the delivery that is being read has waited since the node sent it.
         self.age_s = 0.0
@@ -118,11 +121,6 @@ class Attachment:
     def is_live(self) -> bool:
         """Whether the node still knows the subscription, as far as the client can tell."""
         return not (self.detached or self.connection.lost.is_set())
-
-    @property
-    def received(self) -> int:
-        """The number of events that have arrived, if the subscription has `slots`."""
-        return 0 if self.starts is None else self.starts.received
 
     def subscribe(
         self,
@@ -318,7 +316,7 @@ class Attachment:
 
     def set_window(self, room: int | None, *, is_idle: bool) -> None:
         """Let the node send `room` more events, if it takes windows; see `Window.set`."""
-        if self.window is not None and self.window.set(room, self.received, is_idle=is_idle):
+        if self.window is not None and self.window.set(room, is_idle=is_idle):
             self.idle = is_idle
 
     def _make_credit(self) -> m.Credit:

@@ -93,6 +93,8 @@ class Inbox:
         self.on_freed: Callable[[], None] = lambda: None
         #: While a worker sets windows: fires when they may be out of date.
         self.outdated: Signal | None = None
+        #: Whether they are all closed and the buffer is empty, and whether no node has events either.
+        self.is_shut = self.is_dormant = False
         #: Whether an event that must run alone may be handed back. Later ones then overtake it.
         self.may_put_off = False
         self._offers = Offers()
@@ -114,6 +116,7 @@ class Inbox:
 
     def outdate_windows(self) -> None:
         """Have the worker look at its windows again, if it sets any."""
+        self.is_shut = self.is_dormant = False
         if self.outdated is not None:
             self.outdated.fire()
 
@@ -122,6 +125,7 @@ class Inbox:
         for chunk in [chunk for chunk in self._chunks if chunk.account is account]:
             self._truncate(chunk, chunk.handed)
         self.credits.detach(account)
+        self.outdate_windows()
         self.leases.orphans.update(chunk for chunk in self.leases if chunk.account is account)
 
     def drop_from(self, starts: Starts, first: int) -> None:
@@ -351,6 +355,7 @@ class Inbox:
                 break
             if starts is not None:
                 starts.started = chunk.number + stop
+                chunk.attachment.started_s = now_s
             self._hand_out(chunk, stop, now_s)
             taken.append(Slice(chunk, start, stop))
             limit -= stop - start

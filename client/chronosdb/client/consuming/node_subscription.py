@@ -177,11 +177,13 @@ class NodeSubscription:
                 # The attempts are two bytes each, so this counts the events.
                 starts.received += len(message.attempts) // 2
                 starts.note_delivery(age_s)
+                if attachment.window is not None:
+                    attachment.window.note_delivery(starts.received)
             self._inbox.outdate_windows()
         elif isinstance(message, m.Sharing):
             changed = self._inbox.outdate_windows
             window = attachment.window or Window(attachment.connection, self._number, changed)
-            window.is_shared = message.is_shared
+            window.note_sharing(message)
             attachment.window = window
             changed()
         elif isinstance(message, m.TakenBack):

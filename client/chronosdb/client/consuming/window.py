@@ -13,6 +13,10 @@ from chronosdb.wire import messages as m
 
 #: Nothing waits longer than this for a node to answer a window that has opened.
 _ANSWER_S: Final = 0.5
+#: After this time, the slot is offered to other nodes too.
+_LEAD_S: Final = 0.25
+#: A node is taken to have a backlog after this many deliveries in a row that were asked for.
+_STREAK: Final = 2
 
 
 class Window:
@@ -25,28 +29,51 @@ class Window:
         self._subscription = subscription
         self._on_answer = on_answer
         self._now_s = loop_clock()
-        #: As the node has last said in `Sharing`.
+        #: As the node has last said in `Sharing`. An older one never says that it has no events.
         self.is_shared = False
+        self.may_have_events = True
+        #: The events that have arrived, and the deliveries since a request last went unfilled.
+        self._received = self._streak = 0
         self._until: int | None = None
         self._is_idle = False
         #: The request that is not encoded yet, and the one whose response ends `is_asking`.
         self._queued: ResponseFuture | None = None
         self._awaited: ResponseFuture | None = None
-        self._deadline_s = math.inf
+        self._asked_s = math.inf
 
-    def is_closed(self, received: int) -> bool:
-        """Tell whether the node may send nothing beyond the `received` events."""
-        return self._until is not None and self._until <= received
+    @property
+    def is_closed(self) -> bool:
+        """Whether the node may send nothing more."""
+        return self._until is not None and self._until <= self._received
 
-    def is_asking(self, received: int) -> bool:
-        """Tell whether the window has just opened, so that waiting events may be on their way."""
-        is_pending = self._awaited is not None and self._now_s() < self._deadline_s
-        return is_pending and not self.is_closed(received)
+    @property
+    def is_asking(self) -> bool:
+        """Whether the window has just opened, so that waiting events may be on their way."""
+        is_pending = self._awaited is not None and self._now_s() < self._asked_s + _ANSWER_S
+        return is_pending and self.may_have_events and not self.is_closed
 
-    def set(self, room: int | None, received: int, *, is_idle: bool) -> bool:
+    @property
+    def will_fill(self) -> bool:
+        """Whether the node can be expected to send at once what it is asked for."""
+        if self._streak < _STREAK or not self.may_have_events:
+            return False
+        return self.is_closed if self._awaited is None else self._now_s() < self._asked_s + _LEAD_S
+
+    def note_sharing(self, message: m.Sharing) -> None:
+        """Record what the node says of the group."""
+        self.is_shared = message.is_shared
+        self.may_have_events = message.has_events is not False
+        self._streak = _STREAK if message.has_events else 0
+
+    def note_delivery(self, received: int) -> None:
+        """Record a delivery, after which `received` events have arrived in all."""
+        self._received = received
+        self._streak += 1
+
+    def set(self, room: int | None, *, is_idle: bool) -> bool:
         """Let the node send `room` more events, or decide itself. Return whether that is news."""
-        until = None if room is None else received + room
-        was_closed = self.is_closed(received)
+        until = None if room is None else self._received + room
+        was_closed = self.is_closed
         if until == self._until or (was_closed and room == 0):
             return False
         self._until = until
@@ -56,7 +83,7 @@ class Window:
             reply.then(lambda _response: self._answered(reply))
         if room and (was_closed or self._awaited is not None) and not self._queued.resolved:
             self._awaited = self._queued
-            self._deadline_s = min(self._deadline_s, self._now_s() + _ANSWER_S)
+            self._asked_s = min(self._asked_s, self._now_s())
         return True
 
     def _make(self, request: int) -> m.Window:
@@ -66,7 +93,9 @@ class Window:
     def _answered(self, reply: ResponseFuture) -> None:
         if reply is self._awaited:
             self._awaited = None
-            self._deadline_s = math.inf
-            self._on_answer()
+            self._asked_s = math.inf
+            if not self.is_closed:
+                self._streak = 0
+                self._on_answer()
         elif self._awaited is not None:  # The node responds, so the later request is worth a wait.
-            self._deadline_s = self._now_s() + _ANSWER_S
+            self._asked_s = self._now_s()

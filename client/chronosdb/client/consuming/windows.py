@@ -7,17 +7,27 @@ While it is busy the window is closed, and events wait in the node for whichever
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from chronosdb.client.consuming.attachment import Attachment
 from chronosdb.client.consuming.inbox import Inbox
-from chronosdb.client.runtime.threads import loop_clock
 
-#: After this time, the other nodes no longer wait for the one that was asked first. It may be frozen.
-_LEAD_S: Final = 0.02
 #: Buffered events that have waited this long for a sign of life from their node fill no slot.
 _STUCK_S: Final = 0.1
+
+
+def deal(count: int, limits: Sequence[int]) -> list[int]:
+    """Deal `count` turns round robin to takers with the given limits, and return what each gets."""
+    dealt = [0] * len(limits)
+    while count and (takers := [i for i, limit in enumerate(limits) if dealt[i] < limit]):
+        each = max(1, count // len(takers))
+        for i in takers[:count]:
+            more = min(each, limits[i] - dealt[i])
+            dealt[i] += more
+            count -= more
+    return dealt
 
 
 class Windows:
@@ -26,51 +36,70 @@ class Windows:
     def __init__(self, inbox: Inbox, attachments: Callable[[], list[Attachment]]) -> None:
         self._inbox = inbox
         self._attachments = attachments
-        #: Counts the openings, to choose the node that is asked first.
-        self._turn = 0
-        self._now_s = loop_clock()
-        self._lead_ends_s = 0.0
-        #: Whether the other nodes are to be asked once that one has answered.
-        self._asks_more = False
 
     @property
     def is_asking(self) -> bool:
         """Whether any node may be about to send events that have waited for a free slot."""
-        return self._asks_more or self._awaits_answer()
+        return any(one.window.is_asking for one in self._attachments() if one.window)
 
-    def _awaits_answer(self) -> bool:
-        return any(one.window.is_asking(one.received) for one in self._attachments() if one.window)
+    @property
+    def apply(self) -> bool:
+        """False for an only member, whose buffer delays nobody, and if any node is too old."""
+        return all(one.window and one.window.is_shared for one in self._attachments())
 
-    def _stuck(self, node: Attachment) -> int:
-        since_s = None if node.starts is None else node.starts.waiting_since_s
-        is_silent = since_s is not None and self._now_s() >= since_s + _STUCK_S
-        return node.account.buffered if is_silent else 0
+    @property
+    def sources(self) -> int:
+        """The number of nodes whose events wait, here or there."""
+        return sum(one.account.buffered > 0 or _will_fill(one) for one in self._attachments())
 
-    def set(self, wanted: int | None, *, is_idle: bool) -> None:
-        """Buffer `wanted` events, and hand back a surplus. With None, the nodes decide.
+    @property
+    def supply(self) -> int:
+        """How many events are buffered, or can be expected on request."""
+        nodes = self._attachments()
+        return sys.maxsize if any(map(_will_fill, nodes)) else self._at_hand(nodes)
 
-        They also do for an only member, whose buffer delays nobody, and if any of them is too old.
+    def lift(self) -> None:
+        """Let the nodes decide what they send."""
+        self._inbox.is_shut = self._inbox.is_dormant = False
+        for node in self._attachments():
+            node.set_window(None, is_idle=False)
+
+    def set(self, turns: int, possible: int, spare: int, *, is_idle: bool) -> None:
+        """Fill the buffer up to `turns` events, from the nodes with a backlog in turn.
+
+        Each node that may have events can fill it up to `possible`, and each other up to `spare`.
         """
-        nodes = [(one, one.window) for one in self._attachments()]
-        if wanted is None or not all(window and window.is_shared for _, window in nodes):
-            self._asks_more = False
-            for node, _ in nodes:
-                node.set_window(None, is_idle=False)
-            return
+        nodes = self._attachments()
+        at_hand = self._at_hand(nodes)
+        left = max(0, turns - at_hand)
+        line = sorted(filter(_will_fill, nodes), key=lambda node: node.started_s)
+        total = left + sum(node.account.buffered for node in line)
+        rooms = {}
+        for node, share in zip(line, deal(total, [total] * len(line)), strict=True):
+            rooms[node] = min(left, max(0, share - node.account.buffered))
+            left -= rooms[node]
         inbox = self._inbox
-        buffered = inbox.credits.buffered + sum(len(chunk.claiming) for chunk in inbox.leases)
-        room = max(0, wanted - buffered + sum(self._stuck(node) for node, _ in nodes))
-        closed = [node for node, window in nodes if window and window.is_closed(node.received)]
-        # If all nodes were asked at once, the nearest would always win the slot.
-        if room and len(closed) == len(nodes) > 1:
-            self._turn += 1
-            self._lead_ends_s = self._now_s() + _LEAD_S
-            del closed[self._turn % len(closed)]
-        elif self._now_s() >= self._lead_ends_s or not self._awaits_answer():
-            closed.clear()
-        self._asks_more = bool(room and closed)
-        for node, _ in nodes:
-            if node not in closed:
-                node.set_window(room, is_idle=is_idle and not buffered)
-        if buffered > 2 * wanted:
-            inbox.release_buffer(keep=wanted)
+        inbox.is_shut = inbox.is_dormant = not (at_hand or inbox.credits.buffered)
+        for node in nodes:
+            may_have_events = node.window is not None and node.window.may_have_events
+            room = rooms.get(node, max(0, (possible if may_have_events else spare) - at_hand))
+            node.set_window(room, is_idle=is_idle and room > 0 and not at_hand)
+            inbox.is_shut &= not room
+            inbox.is_dormant &= not (room or may_have_events)
+
+    def _at_hand(self, nodes: list[Attachment]) -> int:
+        """Count the events that have arrived and can start."""
+        count = sum(len(chunk.claiming) for chunk in self._inbox.leases)
+        for node in nodes:
+            starts = node.starts
+            if (
+                not starts
+                or starts.waiting_since_s is None
+                or starts.now_s() < starts.waiting_since_s + _STUCK_S
+            ):
+                count += node.account.buffered
+        return count
+
+
+def _will_fill(node: Attachment) -> bool:
+    return node.window is not None and node.window.will_fill

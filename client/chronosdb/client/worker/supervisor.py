@@ -17,7 +17,6 @@ from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.joining import join_group
 from chronosdb.client.runtime.background import background_tasks
-from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
@@ -186,14 +185,14 @@ class Supervisor:
             background_tasks() as timers,
             anyio.create_task_group() as tasks,
         ):
-            shared = self._turns and Demand(self._turns.changed)
+            shared = self._turns and Demand(self._turns)
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
                 subscription.supervised = True
                 lane = (
                     None if self._turns is None else HandlerLane(self._turns, handler, subscription)
                 )
                 events = Intake(lane or subscription, handler.rate, self._stopping)
-                demand = shared or Demand(Signal())
+                demand = shared or Demand(None)
                 demand.add(handler, subscription, events, lane)
                 if not shared or handler is handlers[0]:
                     timers.start_soon(demand.run)

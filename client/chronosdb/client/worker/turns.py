@@ -31,7 +31,7 @@ class Turns:
     """The state that all lanes share: the number of free turns, and the line for them."""
 
     def __init__(self, limit: int) -> None:
-        self.free = limit
+        self.limit = self.free = limit
         #: The lanes that have a buffered event, with their places.
         self.line: dict[HandlerLane, tuple[int, int]] = {}
         self.numbers = count()
@@ -56,13 +56,8 @@ class HandlerLane:
         self._windows = events._membership.windows  # noqa: SLF001
         #: The lowest is first: by priority, and then by when the lane last took a turn.
         self._place = -handler.priority, next(turns.numbers)
-        self._is_taking = self._is_blocked = False
+        self.is_taking = self.is_blocked = False
         turns.lanes.append(self)
-
-    @property
-    def free_turns(self) -> int:
-        """The number of turns that this handler could use now."""
-        return self._turns.free + self._is_taking
 
     def __aiter__(self) -> Self:
         return self
@@ -87,11 +82,11 @@ class HandlerLane:
             if inbox.closed:
                 raise StopAsyncIteration
             if inbox.credits.buffered:
-                self._is_blocked = True
+                self.is_blocked = True
                 try:
                     await anyio.sleep(_BLOCKED_S)
                 finally:
-                    self._is_blocked = False
+                    self.is_blocked = False
 
     def end_turn(self) -> None:
         """Give back the turn of a finished call.
@@ -104,7 +99,8 @@ class HandlerLane:
         self._turns.changed.fire()
         if self._turns.free == 1:
             for lane in self._turns.lanes:
-                lane._inbox.maybe_idle.set()  # noqa: SLF001
+                if not lane._inbox.is_shut:  # noqa: SLF001
+                    lane._inbox.maybe_idle.set()  # noqa: SLF001
 
     async def _wait_for_turn(self) -> bool:
         """Wait until this lane is first in line and a turn is free, or the subscription closes.
@@ -131,10 +127,14 @@ class HandlerLane:
 
     def _precedes(self, place: tuple[int, int]) -> bool:
         """Tell whether this lane is slow, and about to join the line ahead of `place`."""
-        if self._inbox.outdated is None or self._place >= place or self._is_blocked:
+        if self._inbox.is_shut or self._inbox.outdated is None or self._place >= place:
             return False
         has_task = self._running < self._handler.concurrency and not self._inbox.closed
-        return has_task and (self._inbox.credits.buffered > 0 or self._windows.is_asking)
+        return (
+            has_task
+            and not self.is_blocked
+            and (self._inbox.credits.buffered > 0 or self._windows.is_asking)
+        )
 
     async def _take(self) -> Delivery | None:
         """Take a turn and a buffered event. If no event can start, give the turn back.
@@ -144,12 +144,12 @@ class HandlerLane:
         """
         self._running += 1
         self._turns.free -= 1
-        self._is_taking = True
+        self.is_taking = True
         event = None
         try:
             event = await self._events.receive(0)
         finally:
-            self._is_taking = False
+            self.is_taking = False
             if event is None:
                 self.end_turn()
         return event

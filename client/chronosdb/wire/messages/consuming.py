@@ -422,10 +422,12 @@ class Sharing(Message, frozen=True, array_like=True, tag=670):
     """Tell a client with `windows` whether other members receive the same partitions.
 
     It is sent when the client joins, and after each change. It also shows that the node takes `Window`.
+    While the client has a window, it is also told whether the node `has_events` that wait for a member.
     """
 
     subscription: SubscriptionId
     is_shared: bool
+    has_events: bool | None = None
 
 
 class Window(Request[Done], frozen=True, array_like=True, tag=671):

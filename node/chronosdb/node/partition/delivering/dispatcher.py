@@ -589,9 +589,7 @@ class Dispatcher:
                 group.share_buffer(member)
         if group.return_requests.due_ms is not None:
             self._agenda.at(now.to_wall(group.return_requests.due_ms), group.host.wake)
-        elif (
-            group.name not in self._woken
-        ):  # Else it begins to wait in its turn, behind the others.
+        else:
             group.wait_for_members()
 
     def _new_host(

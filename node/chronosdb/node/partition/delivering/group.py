@@ -131,6 +131,9 @@ class Group:
     grace_rules: GraceRules
     led_ms: int
     _grace: Grace | None = None
+    #: Its place among the pool's partitions, and the place that it had before its last delivery.
+    _turn: int = 0
+    _former_turn: int = 0
     #: While it waits for members: the partition's end positions, and when each was first seen.
     _arrivals: list[tuple[int, float]] = field(default_factory=list)
 
@@ -240,16 +243,9 @@ class Group:
                 break  # The group is woken when their roster record is logged.
         return None
 
-    def wait_for_members(self, *, served: bool = False) -> None:
-        """Have the group woken when a member can accept events again.
-
-        `served` says that this turn has sent some events. If workers are held to their slots,
-        partitions compete for each free one, so this one must then wait behind the others.
-        """
-        if served and (self.fills_only_slots or (self.buffers and self.pool.sole is None)):
-            self.host.wake()  # The next turn starts to wait, after the other partitions have.
-            return
-        self.pool.when_ready(self.host.wake, self._waiting_since_ms())
+    def wait_for_members(self) -> None:
+        """Have the group woken when a member can accept events again."""
+        self.pool.when_ready(self.host.wake, self._turn, self._waiting_since_ms())
 
     def _waiting_since_ms(self) -> float:
         """Return about when the next event began to wait. A fair group only takes turns."""
@@ -286,6 +282,9 @@ class Group:
             permit_ms = PERMIT_MS if PERMITTED in needs else 0
             frame = DeliverSuspects.of(frame, needs, self.reset_ms, alone_ms, permit_ms)
         member.deliver(frame, count)
+        self.pool.turns += 1
+        self._former_turn = self._turn
+        self._turn = self.pool.turns
         if self.pool.sole is None:
             self.pool.end_turn(member)
         if self.gate is not None:
@@ -389,6 +388,7 @@ class Group:
             self._take_back(member, Need.ALL)
         if pool is not self.pool:
             self._leave_pool()
+            self._turn = self._former_turn = 0
         self.pool = pool
         self.owner = pool.sole if self.rules.is_ordered else None
         if self.owner is not None:  # If it falls silent, it holds up the partition without a lease.
@@ -488,6 +488,9 @@ class Group:
             return
         if cause != "unstarted":
             self.resume(member, runs, attempt, generation)
+        else:  # A turn passes only when an event starts.
+            self._turn = self._former_turn
+            self.wait_for_members()
         now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
         for run in runs:

@@ -15,7 +15,7 @@ from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.sched import GroupQueue, RunSet, Stage
-from chronosdb.wire.messages import Deliver, WorkerInfo
+from chronosdb.wire.messages import Deliver, Message, Sharing, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
 _REQUEST_AFTER_MS: Final = 100
@@ -80,6 +80,7 @@ class Member(Protocol):
     is_crowded: bool = False
     #: By partition: the events that it held at this node's last handover, until it reports them.
     handed_over: dict[int, RunSet]
+    _send: Callable[[Message], None]
 
     def isolated_stages(self) -> list[Stage]:
         """Return the stage of each isolated event that the member still holds."""
@@ -115,6 +116,10 @@ class Member(Protocol):
         """Note whether other members receive the same partitions."""
         if self.slots is not None:
             self.slots.share(is_shared=is_shared)
+
+    def tell(self, *, has_events: bool) -> None:
+        """Tell a member that has set a window whether events wait here."""
+        self._send(Sharing(self.subscription, is_shared=True, has_events=has_events))
 
     def go_on(self) -> None:
         """Note that the member has started or finished an event, and so is not stuck."""

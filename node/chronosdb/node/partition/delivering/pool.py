@@ -10,8 +10,15 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from math import inf
+from typing import Final
 
 from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.slots import DECLARED
+
+#: This many members are told at once that no events wait any more. The others learn it when they ask.
+_TOLD_AT_ONCE: Final = 32
+#: An event must be this much older than the one whose turn it is, to go first.
+_OLDER_MS: Final = 100
 
 
 class Pool:
@@ -28,9 +35,15 @@ class Pool:
         self._idle: OrderedDict[int, Member] = OrderedDict()
         #: The polled members, by id. All pulls of a group share one.
         self._polled: dict[int, Member] = {}
-        #: The callbacks of the partitions that wait for a member with capacity, in order of arrival,
-        #: each with the time since when its next event has waited.
-        self._waiting: dict[Callable[[], None], float] = {}
+        #: The callbacks of the partitions that wait for a member with capacity, each with the number
+        #: of its turn, and the time since when its next event has waited.
+        self._waiting: dict[Callable[[], None], tuple[int, float]] = {}
+        self.turns = 0
+        #: The callbacks of those that have events to send, and of the members without windows, which
+        #: hand their buffers back only for a member that asks.
+        self.backlog: set[Callable[[], None]] = set()
+        #: The members with windows that were last told of no backlog, and of one.
+        self._told: tuple[dict[int, Member], dict[int, Member]] = {}, {}
         #: How often a member has reported that it has finished events.
         self.finished = 0
         #: The number of the latest delivery, and of the latest that is known to have started.
@@ -48,6 +61,7 @@ class Pool:
         if member.is_polled:
             self._polled[member.id] = member
         member.on_ready = self.offer
+        self.note_backlog(member.wake, has_events=not member.has_windows)
         member.share(is_shared=self.sole is None)
         self.offer(member)
         if former is not None:
@@ -62,6 +76,9 @@ class Pool:
         self._idle.pop(member.id, None)
         self._polled.pop(member.id, None)
         self.isolating.pop(member.id, None)
+        for told in self._told:
+            told.pop(member.id, None)
+        self.forget(member.wake)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
         if self.sole is not None:
             self.sole.share(is_shared=False)
@@ -77,20 +94,42 @@ class Pool:
             self._ready[member.id] = member
             if member.idle:
                 self._idle[member.id] = member
+            if member.id not in self._told[bool(self.backlog)]:
+                self._tell(member)
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
+            line = sorted(waiting, key=waiting.__getitem__)
             if self.delivered % 2:
-                min(waiting, key=waiting.__getitem__)()
-            for wake in waiting:
+                oldest = min(line, key=lambda wake: waiting[wake][1])
+                if waiting[oldest][1] + _OLDER_MS < waiting[line[0]][1]:
+                    oldest()
+            for wake in line:
                 wake()
 
-    def when_ready(self, wake: Callable[[], None], since_ms: float = inf) -> None:
+    def when_ready(self, wake: Callable[[], None], turn: int = 0, since_ms: float = inf) -> None:
         """Call `wake` once, at the next `offer`."""
-        self._waiting[wake] = since_ms
+        self._waiting[wake] = turn, since_ms
 
     def forget(self, wake: Callable[[], None]) -> None:
-        """Undo `when_ready`."""
+        """Forget a partition that no longer delivers to these members."""
         self._waiting.pop(wake, None)
+        self.note_backlog(wake, has_events=False)
+
+    def note_backlog(self, wake: Callable[[], None], *, has_events: bool) -> None:
+        """Note whether a partition's events wait, so that workers ask only where some do."""
+        had_events = bool(self.backlog)
+        (self.backlog.add if has_events else self.backlog.discard)(wake)
+        if had_events != bool(self.backlog):
+            misled = self._told[had_events].values()
+            for member in list(islice(misled, _TOLD_AT_ONCE if had_events else None)):
+                self._tell(member)
+
+    def _tell(self, member: Member) -> None:
+        has_events = bool(self.backlog)
+        self._told[not has_events].pop(member.id, None)
+        if self.sole is None and member.slots is not None and member.slots.state is DECLARED:
+            self._told[has_events][member.id] = member
+            member.tell(has_events=has_events)
 
     def candidates(self) -> Iterator[Member]:
         """Yield the members that have capacity: first the idle ones, and then all in turn."""

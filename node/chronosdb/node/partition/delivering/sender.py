@@ -94,10 +94,12 @@ class Sender:
         while group.queue.has_work(end, now) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
             if member is None:
-                group.wait_for_members(served=taken > 0)
+                group.pool.note_backlog(group.host.wake, has_events=True)
+                group.wait_for_members()
                 return False
             limit = min(step, group.capacity(member))
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
+                group.pool.note_backlog(group.host.wake, has_events=True)
                 return taken >= _TURN
             expiry = GroupFilter(
                 group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
@@ -137,6 +139,8 @@ class Sender:
                 self._pass_over(group, positions_of(grants, visible)[:upto], expiry, limit, end)
             group.count_slots(member)
             self._read_more_keys(group)
+        if group.pool.backlog and not group.is_sweeping:
+            group.pool.note_backlog(group.host.wake, has_events=False)
         group.reader.release()
         return False
 
