@@ -12,6 +12,7 @@ from functools import partial
 from itertools import count
 
 import anyio
+import anyio.to_thread
 import httpx
 import psycopg_pool
 import redis.asyncio
@@ -180,6 +181,69 @@ async def anyio_task_group():
     async def work(call):
         async with lock, anyio.create_task_group() as tasks:
             tasks.start_soon(call.block, forever)
+
+    yield work, all_free(lock)
+
+
+@asynccontextmanager
+async def _beside_subtask(wait):
+    """Wait behind a shield until a subtask has ended. Nothing awaits after the task group."""
+    is_over = threading.Event()
+
+    async def subtask(call):
+        try:
+            await call.block(forever)
+        finally:
+            asyncio.get_running_loop().call_later(0.01, is_over.set)
+
+    async def work(call):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(subtask, call)
+            await wait(is_over)
+
+    async def is_free():
+        return is_over.is_set()
+
+    yield work, is_free
+
+
+def subtask_and_thread():
+    return _beside_subtask(lambda is_over: anyio.to_thread.run_sync(is_over.wait))
+
+
+def subtask_and_shield():
+    async def wait(is_over):
+        with anyio.CancelScope(shield=True):
+            await asyncio.to_thread(is_over.wait)
+
+    return _beside_subtask(wait)
+
+
+@asynccontextmanager
+async def subtask_in_generator():
+    async with subtask_and_thread() as (inner, is_free):
+
+        @asynccontextmanager
+        async def afterwards(call):
+            yield
+            await inner(call)
+
+        async def work(call):
+            async with afterwards(call):
+                pass
+
+        yield work, is_free
+
+
+@asynccontextmanager
+async def anyio_process():
+    """Run a process that ends with its pipe. A plain task would wait for any other to finish."""
+    lock = Lock()
+    command = ["sh", "-c", "while echo; do sleep 0.05; done"]
+
+    async def work(call):
+        async with lock:
+            await call.block(lambda: anyio.run_process(command))
 
     yield work, all_free(lock)
 
