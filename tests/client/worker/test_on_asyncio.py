@@ -294,6 +294,116 @@ async def test_a_swallowed_timeout_ends_as_on_trio(scene, cleanup, outcome):
         assert await scene.outcomes(1) == [outcome]
 
 
+#: What becomes of a call after a timeout, a stop and a shutdown.
+FATES = {
+    "returns": ("acked", "stopped", "acked"),
+    "catches": ("acked", "stopped", "acked"),
+    "waits": ("failed", "stopped", "released"),
+    "raises": ("failed", "stopped", "released"),
+    "is cancelled": ("failed", "stopped", "released"),
+    "is cut short": ("failed", "stopped", "released"),
+}
+
+
+async def _fate(scene):
+    story = (await scene.db.story(scene.topic, "e0")).of("g")
+    if story.state in {"acked", "stopped"}:
+        return story.state
+    return "failed" if story.failures else "released"
+
+
+async def _end_by(scene, ending):
+    if ending == "returns":
+        with anyio.CancelScope(shield=True):
+            scene.ready.set()
+            await _until_cancel_is_called(scene.worker)
+        return
+    try:
+        await scene.wait()
+    except asyncio.CancelledError:
+        if ending == "raises":
+            raise ValueError from None
+        if ending == "is cancelled":
+            raise
+    await rounds(ending == "waits")
+    if ending == "is cut short":
+        scene.skip(3)
+        with suppress(asyncio.CancelledError):
+            await scene.wait()
+
+
+async def _fate_after(scene, how, body):
+    async def handle(event):
+        await (body() if event.attempt == 1 else scene.wait())
+
+    async with scene.handling(handle):
+        if how:
+            await scene.end(how)
+        await scene.outcomes(how != "grace")
+        await scene.state()  # The nack is sent after the report.
+    return await _fate(scene)
+
+
+@pytest.mark.parametrize("has_middleware", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("column", "how"), list(enumerate(["timeout", "stop", "grace"])))
+@pytest.mark.parametrize("ending", FATES)
+@with_lasting_task
+@on_asyncio
+async def test_cause_and_ending_decide_the_outcome(scene, ending, column, how, has_middleware):
+    async def pass_through(_job, call_next):
+        await call_next()
+
+    if has_middleware:
+        scene.worker.middleware(pass_through)
+    assert await _fate_after(scene, how, lambda: _end_by(scene, ending)) == FATES[ending][column]
+
+
+@pytest.mark.parametrize("ending", ["catches", "waits", "raises", "is cancelled"])
+@with_lasting_task
+@on_asyncio
+async def test_without_a_cause_only_an_exception_fails_a_call(scene, ending):
+    async def body():
+        asyncio.current_task().cancel()
+        await _end_by(scene, ending)
+
+    fate = "acked" if ending in {"catches", "waits"} else "failed"
+    assert await _fate_after(scene, None, body) == fate
+
+
+@pytest.mark.parametrize(("is_shielded", "fate"), [(False, "failed"), (True, "acked")])
+@on_asyncio
+async def test_a_call_that_loses_a_subtask_is_not_acked(scene, is_shielded, fate):
+    async def body():
+        with anyio.CancelScope(shield=is_shielded):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(_until_cancel_is_called, scene.worker)
+                with anyio.CancelScope(shield=True):
+                    await _end_by(scene, "returns")
+                    await asyncio.sleep(0.005)
+
+    assert await _fate_after(scene, "timeout", body) == fate
+
+
+@on_asyncio
+async def test_a_stop_kills_the_process_of_anyio_and_lets_the_cleanup_run_one(scene, tmp_path):
+    outputs = []
+    marker = tmp_path / "started"
+
+    async def handle():
+        try:
+            await anyio.run_process(["sh", "-c", 'touch "$0"; exec sleep 60', marker])
+        finally:
+            outputs.append((await anyio.run_process(["echo", "clean"])).stdout)
+
+    async with scene.handling(handle):
+        while not marker.exists():  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        scene.ready.set()
+        await scene.end("stop")
+        await scene.outcomes(1)
+    assert outputs == [b"clean\n"]
+
+
 @on_asyncio
 async def test_a_cleanup_that_forgets_to_raise_does_not_ack_at_a_shutdown(scene):
     async def handle():

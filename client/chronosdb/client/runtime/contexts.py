@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import gc
 import types
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from contextvars import Context
 from typing import Any, Final
 
 _ENDED: Final = object()
+#: These types have no attribute for the coroutine or generator that they drive.
+_WRAPPERS: Final = (
+    "coroutine_wrapper",
+    "async_generator_asend",
+    "async_generator_athrow",
+    "anext_awaitable",
+)
 
 
 def start_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
@@ -33,6 +41,21 @@ def awaited_by(coroutine: Any) -> Any:
     if getattr(awaited, "gi_code", None) is drive.__code__:
         return awaited.gi_frame.f_locals["coroutine"]
     return awaited
+
+
+def waiting_frames(awaited: Any, package: str) -> dict[str, Mapping[str, Any]]:
+    """Return the variables of a package's functions in which a coroutine is suspended, by their names."""
+    frames = {}
+    while awaited is not None:
+        if isinstance(awaited, types.CoroutineType) and (frame := awaited.cr_frame):
+            if frame.f_globals.get("__name__", "").startswith(f"{package}."):
+                frames[frame.f_code.co_qualname] = frame.f_locals
+            awaited = awaited_by(awaited)
+        elif type(awaited).__name__ in _WRAPPERS:
+            awaited = gc.get_referents(awaited)[0]
+        else:
+            awaited = getattr(awaited, "ag_await", None) or getattr(awaited, "gi_yieldfrom", None)
+    return frames
 
 
 @types.coroutine

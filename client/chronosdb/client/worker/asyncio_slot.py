@@ -16,6 +16,7 @@ from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.runtime.contexts import start_in
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.worker.call_scope import CallScope
+from chronosdb.client.worker.endings import UNFINISHED
 from chronosdb.client.worker.handler import Handler, Middleware
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 
@@ -101,18 +102,10 @@ class AsyncioSlot(Slot):
     @contextmanager
     def calling(self) -> Iterator[None]:
         with self._call.outer, self._call.inner:
-            try:
-                yield
-            except asyncio.CancelledError:
-                if not self._call.cancel_called:
-                    raise
-                self.was_cancelled = True
-            finally:
-                self.is_cut_short |= self._call.is_cut_short
+            yield
+        self.ending = max(self.ending, self._call.ending)
         if self._host.is_cancelled:
             self._host.scope.cancel()
-            if self.was_cancelled:
-                raise asyncio.CancelledError
 
     @override
     def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
@@ -129,20 +122,20 @@ class AsyncioSlot(Slot):
 
     def shut_down(self, *, is_cancelled: bool) -> None:
         """Cancel the running call, unless it `is_cancelled` already or has timed out."""
-        if self.expired:
+        if self.cause:
             if self._handler_scopes and not self._call.cancel_called:
                 self._call.insist_at(anyio.current_time() + UNWIND_S)
         elif is_cancelled:
             self._call.let_unwind()
         else:
             self._call.cancel()
-        self.expired = True
+        self.cause = self.cause or "shutdown"
 
     async def _finish(self, rest: Awaitable[None] | None) -> None:
         """Await the rest of a call, and keep its requests to cancel the task from the next one."""
         if rest:
             await rest
-        if self._task.cancelling() and not self.expired:
+        if self._task.cancelling() and not self.cause:
             # The code that has cancelled the call may be waiting for the end of its task.
             self.ends_task |= isinstance(self.failure, asyncio.CancelledError)
             with suppress(asyncio.CancelledError):
@@ -165,14 +158,16 @@ class AsyncioSlot(Slot):
 
     @override
     async def _limited(self, event: Delivery) -> object:
-        if self.expired:
+        if self.cause:
             return await self._refuse()
         task = _current_task()
         scope = CallScope(task)
         with scope.outer, scope.inner:
             self._handler_scopes.add(scope)
             try:
-                return await scope.run(self._direct(event))
+                result = await scope.run(self._direct(event))
+                if scope.ending not in UNFINISHED:
+                    return result
             except asyncio.CancelledError as cancellation:
                 if not scope.cancel_called:
                     raise
@@ -180,7 +175,7 @@ class AsyncioSlot(Slot):
             finally:
                 self._handler_scopes.remove(scope)
                 if scope.cancel_called:
-                    self.is_cut_short |= scope.is_cut_short
+                    self.ending = max(self.ending, scope.ending)
                     self._call.insist_at(anyio.current_time() + UNWIND_S)
         if task.cancelling() > scope.other_requests:
             raise asyncio.CancelledError

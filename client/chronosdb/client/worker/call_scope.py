@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any
 
 import anyio
 
-from chronosdb.client.runtime.contexts import drive
+from chronosdb.client.runtime.contexts import drive, waiting_frames
+from chronosdb.client.worker.endings import CAUGHT, CUT_SHORT, RETURNED, WAITED
 from chronosdb.client.worker.slot import UNWIND_S
 
 
@@ -34,35 +35,26 @@ class CallScope:
         self._task = task
         #: The number of other requests to cancel the task, when ours reached it.
         self.other_requests = 0
-        #: Whether we have cancelled the task ourselves. anyio does not take that request back.
-        self._owes_uncancel = False
+        #: How often we have cancelled the task ourselves. anyio does not take those requests back.
+        self._own_requests = 0
         #: Whether the call has been cancelled, and now waits outside any shield.
         self._is_lingering = False
-        #: Whether such a wait has ended without a cancellation.
-        self._has_lingered = False
-        #: Whether a wait was cancelled because the call had used up its time to unwind.
-        self.is_cut_short = False
+        #: How the call has ended if it returns now.
+        self.ending = RETURNED
 
     async def run(self, call: Awaitable[object]) -> object:
-        """Await a call.
-
-        A call that catches its cancellation and returns at once has succeeded. If it waits in
-        between, this raises CancelledError, as that wait would on trio. Otherwise its cleanup would
-        turn unfinished work into an ack.
-        """
+        """Await a call."""
         steps = call.__await__()
         try:
             request = next(steps)
         except StopIteration as end:
             return end.value
         try:
-            result = await drive(self._step, steps, request)
+            return await drive(self._step, steps, request)
         finally:
-            if self._owes_uncancel:
+            while self._own_requests:
+                self._own_requests -= 1
                 self._task.uncancel()
-        if self._has_lingered:
-            raise asyncio.CancelledError
-        return result
 
     def cancel(self) -> None:
         """Cancel the running call once. If it is inside a shield, that happens when it has left it."""
@@ -82,14 +74,15 @@ class CallScope:
     def let_unwind(self) -> None:
         """Give a call that has just been cancelled its time to clean up."""
         self.inner.shield = self._is_lingering = True
+        self.ending = max(self.ending, CAUGHT)
         self.insist_at(anyio.current_time() + UNWIND_S)
 
-    def _step(self, resume: Callable[[Any], object], value: object) -> object:
+    def _step(self, resume: Any, value: object) -> object:
         """Run the call up to its next wait, and cancel that wait if a cancellation is due."""
         if isinstance(value, asyncio.CancelledError):
-            self.is_cut_short = self.inner.cancel_called
+            self.ending = CUT_SHORT if self.inner.cancel_called else self.ending
         elif self._is_lingering:
-            self._has_lingered = True
+            self.ending = max(self.ending, WAITED)
         try:
             request = resume(value)
         finally:
@@ -98,9 +91,11 @@ class CallScope:
             return request
         if self.inner.shield:
             self._is_lingering = anyio.current_effective_deadline() <= self.inner.deadline
-        elif self.outer.cancel_called and self._is_exposed():
+            if self._is_lingering and self._awaits_process(resume.__self__):
+                self._own_requests += self._task.cancel()
+        elif self.outer.cancel_called and (self._is_exposed() or self._ends_group(resume.__self__)):
             self.other_requests = self._task.cancelling()
-            self._owes_uncancel = self._task.cancel()
+            self._own_requests += self._task.cancel()
             self.let_unwind()
         return request
 
@@ -113,3 +108,22 @@ class CallScope:
         has_own_cancellation = task.has_pending_cancellation()
         self.inner.shield = not has_own_cancellation
         return not has_own_cancellation
+
+    def _ends_group(self, call: object) -> bool:
+        """Tell whether the call is leaving a task group whose tasks the outer scope has reached.
+
+        If they have all ended, anyio shields that wait, and the call would go on as if they had finished.
+        """
+        names = waiting_frames(call, "anyio").get("TaskGroup.__aexit__", {})
+        if not names or names["exc_val"]:
+            return False
+        scope: Any = names["self"].cancel_scope
+        while scope and scope is not self.inner and not scope.shield:
+            scope = scope._parent_scope  # noqa: SLF001 - anyio tells this only of the current scope
+        return scope is self.inner
+
+    def _awaits_process(self, call: object) -> bool:
+        """Tell whether a cancelled `anyio.run_process` waits for a repetition to kill its process."""
+        frames = waiting_frames(call, "anyio")
+        error = frames.get("AsyncResource.__aexit__", {}).get("exc_val")
+        return "run_process" in frames and isinstance(error, asyncio.CancelledError)

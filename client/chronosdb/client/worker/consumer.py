@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import Final
 
 import anyio
@@ -19,6 +19,7 @@ from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.contexts import run_in
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.threads import loop_clock
+from chronosdb.client.worker.endings import ACTIONS, CUT_SHORT, RAISED, RETURNED, UNFINISHED
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
@@ -160,9 +161,6 @@ class Consumer:
         is released, which does not count as a failure.
         """
         event = None
-        error = None
-        outcome: Outcome | None = None
-        started_s = 0.0
         try:
             with slot.calling():
                 while True:
@@ -173,46 +171,39 @@ class Consumer:
                     started_s = self._now()
                     if rest := slot.start(context, self._call(slot, event, started_s)):
                         await rest
-                    error, slot.failure = slot.failure, None
-                    if slot.expired or slot.ends_task:
+                    if slot.cause or slot.ends_task:
                         break
-                    if self._on_call is not None:
-                        context.run(self._report, event, started_s, _outcome(event, error))
-                    if error is not None:
-                        await run_in(context, self._fail(event, error))
-                        error = None  # Its traceback keeps the variables of the call alive.
-            assert event is not None
-            # Middleware may replace the timeout with another error, but not with success.
-            timed_out = not slot.is_stopped and (slot.timed_out or slot.was_cancelled)
-            outcome = "timeout" if timed_out else _outcome(event, error)
-            context.run(self._report, event, started_s, outcome)
-            if timed_out and self._handler.strict_concurrency and slot.thread is not None:
-                await self._keep_lease(event, slot.thread)
-            if timed_out or error is not None:
-                await run_in(context, self._fail(event, error or slot.error()))
-        except asyncio.CancelledError:
+                    if rest := self._settle(slot, event, context, started_s):
+                        await rest
             # A shutdown during the cleanup after a timeout does not undo that failure.
-            if event is not None and slot.is_overdue and outcome is None and not event.settled:
-                context.run(self._report, event, started_s, "timeout")
-                with anyio.move_on_after(_LAST_NACK_S, shield=True):
-                    await run_in(context, self._fail(event, slot.error()))
-            raise
+            is_leaving = anyio.current_effective_deadline() == -math.inf
+            with anyio.move_on_after(_LAST_NACK_S if is_leaving else None, shield=is_leaving):
+                if rest := self._settle(slot, event, context, started_s):
+                    await rest
+            await checkpoint_if_cancelled()
         finally:
-            self._let_go(event, slot)
+            if event is not None and not event.settled:
+                event.release()
 
-    def _let_go(self, event: Delivery | None, slot: Slot) -> None:
-        """Release a slot's last event unless it is settled, and warn of an unfinished cleanup."""
-        if event is None:
-            return
-        if slot.is_cut_short:
+    def _settle(
+        self, slot: Slot, event: Delivery, context: Context, started_s: float
+    ) -> Awaitable[None] | None:
+        """Report a call, and do what `ACTIONS` says. Return the rest of that for a failed call."""
+        action = ACTIONS[slot.cause][slot.ending]
+        if action != "nack" and not event.settled:
+            (event.ack_nowait if action == "ack" else event.release)()
+        if self._on_call is not None and (outcome := _outcome(slot, event)):
+            context.run(self._report, event, started_s, outcome)
+        if slot.ending is CUT_SHORT:
             log.warning(
                 "%s: event %r was cancelled, and its cleanup was cut short after %g s",
                 self._handler.name,
                 event.message_id,
                 UNWIND_S,
             )
-        if not event.settled:
-            event.release()
+        if action == "nack" or slot.failure is not None:
+            return run_in(context, self._fail(slot, event))
+        return None
 
     async def enforce_timeouts(self) -> None:
         """Interrupt each call that passes its deadline. Runs until cancelled.
@@ -227,7 +218,7 @@ class Consumer:
                 if deadline_s > now_s:
                     next_s = deadline_s
                     break
-                if not slot.expired:
+                if not slot.cause:
                     slot.expire(now_s)
             await anyio.sleep_until(next_s)
 
@@ -239,7 +230,7 @@ class Consumer:
                 slot.stop_if_requested()
 
     async def _call(self, slot: Slot, event: Delivery, now_s: float) -> None:
-        """Call the handler and ack the event, or leave the handler's exception in the slot."""
+        """Call the handler, and record in the slot how that ends."""
         if event._chunk.stopping and event.stop_requested:  # noqa: SLF001 - cheaper than the property
             event.release()  # The request came while the event waited for its claim or its rate.
             return
@@ -253,23 +244,17 @@ class Consumer:
         # The event loop may be gone, so the slot cannot ask it about cancellation.
         except GeneratorExit as error:
             slot.failure = error
-        except BaseException as error:
-            # Ctrl-C and the worker's cancellation must propagate. Any other exception, even
-            # SystemExit, only fails the call.
-            if any(_is_interruption(one, slot) for one in leaf_exceptions(error)):
-                slot.interrupted(error)
+            slot.ending = RAISED
+        except BaseException as error:  # Even SystemExit only fails the call.
+            if not slot.catch(error):
                 raise
-            slot.failure = error
         finally:
             del self._running[slot]
             slot.event = None
-        if slot.failure is None and not event.settled and not slot.timed_out:
-            event.ack_nowait()
 
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
-        """Pass a `CallReport` of a finished call to `on_call`, if there is such a callback."""
-        if self._on_call is None:
-            return
+        """Pass a `CallReport` of a finished call to `on_call`."""
+        assert self._on_call is not None
         handler = self._handler
         lateness_s = None
         if event.attempt == 1:
@@ -280,12 +265,17 @@ class Consumer:
             CallReport(handler.topic, handler.group, handler.name, outcome, duration_s, lateness_s)
         )
 
-    async def _fail(self, event: Delivery, error: BaseException) -> None:
+    async def _fail(self, slot: Slot, event: Delivery) -> None:
         """Log a failed call, and retry or dead-letter its event.
 
         `Reject` dead-letters the event, and `RetryLater` chooses the delay. Any other exception is
         an ordinary nack, which is also the fallback if the node is too old for the other requests.
         """
+        error = slot.error() if slot.failure is None else slot.failure
+        slot.failure = None  # Its traceback keeps the variables of the call alive.
+        slot.ending = RETURNED
+        if slot.cause == "timeout" and self._handler.strict_concurrency and slot.thread is not None:
+            await self._keep_lease(event, slot.thread)
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
         delay = None
@@ -307,8 +297,6 @@ class Consumer:
             reason = ""
             traced = cause
             log.error("%s failed", subject, exc_info=error)
-        # A handler may turn its cancellation into another exception. That is not a failure.
-        await checkpoint_if_cancelled()
         # If a request fails, the node redelivers the event when its lease ends.
         if reject and not event.settled:
             with suppress(ChronosError):
@@ -324,15 +312,13 @@ class Consumer:
                 await event.nack(delay, reason, error=traced)
 
 
-def _is_interruption(error: BaseException, slot: Slot) -> bool:
-    return isinstance(error, KeyboardInterrupt) or slot.is_cancellation(error)
-
-
-def _outcome(event: Delivery, error: BaseException | None) -> Outcome:
-    """Classify the exception of a call, or its absence, for a `CallReport`."""
+def _outcome(slot: Slot, event: Delivery) -> Outcome | None:
+    """Classify a call for a `CallReport`. One that a shutdown has interrupted gets none."""
+    if slot.ending in UNFINISHED and slot.cause != "stop":
+        return "timeout" if slot.cause == "timeout" else None
     if event.has_seen_stop:
         return "stopped"
-    match [] if error is None else list(leaf_exceptions(error)):
+    match [] if slot.failure is None else list(leaf_exceptions(slot.failure)):
         case []:
             return "ok"
         case [Reject()]:

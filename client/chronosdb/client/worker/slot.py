@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from contextvars import Context
 from types import TracebackType
 from typing import Any, Final, NoReturn
@@ -14,7 +15,9 @@ import anyio
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.runtime.contexts import start_in
+from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.sync.bridge import Bridge
+from chronosdb.client.worker.endings import CANCELLED, RAISED, RETURNED, Cause
 from chronosdb.client.worker.handler import (
     Handler,
     Invoke,
@@ -57,37 +60,40 @@ class Slot:
         #: One scope encloses all of the slot's calls, because a new scope for each would cost a
         #: third as much as an empty call.
         self._scope = anyio.CancelScope()
-        #: Whether the cancellation of a call has ended `calling`.
-        self.was_cancelled = False
         #: The scopes around the handler itself, inside any async middleware. The middleware sees
         #: their cancellation as a TimeoutError.
         self._inner: set[anyio.CancelScope] = set()
-        #: `expired`: the call is over its deadline, or stopped. `timed_out`: the handler was interrupted or
-        #: refused for that reason, inside async middleware.
-        self.expired = self.timed_out = False
-        #: Whether the call's timeout came before any stop or shutdown.
-        self.is_overdue = False
+        self.cause: Cause = None
+        self.ending = RETURNED
         self._trace: TracebackType | None = None
         #: The exception of the latest call.
         self.failure: BaseException | None = None
-        #: The event of the running call, and whether a stop has cancelled that call.
+        #: The event of the running call.
         self.event: Delivery | None = None
-        self.is_stopped = False
-        #: Whether a cancelled call on asyncio has used up its time to clean up.
-        self.is_cut_short = False
         #: Whether the task that has made the latest call may make no other.
         self.ends_task = False
 
-    @contextmanager
-    def calling(self) -> Iterator[None]:
-        """Enclose the slot's calls, and catch the cancellation by a stop or a timeout."""
-        with self._scope:
-            yield
-        self.was_cancelled = self._scope.cancelled_caught
+    def calling(self) -> AbstractContextManager[object]:
+        """Enclose the slot's calls. After a call with a `cause`, the block must end at once."""
+        return self._scope
 
     def start(self, context: Context, call: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
         """Begin a coroutine that awaits `invoke`, and return its rest; see `start_in`."""
         return start_in(context, call)
+
+    def catch(self, error: BaseException) -> bool:
+        """Record an exception of the call. Return False for Ctrl-C, or if asyncio ends the worker."""
+        errors = list(leaf_exceptions(error))
+        if any(isinstance(one, KeyboardInterrupt) for one in errors):
+            return False
+        if anyio.current_effective_deadline() == -math.inf:
+            self.cause = self.cause or "shutdown"
+        if any(map(self.is_cancellation, errors)):
+            self.interrupted(error)
+            return self.cause is not None
+        self.failure = error
+        self.ending = max(self.ending, RAISED)
+        return True
 
     def is_cancellation(self, error: BaseException) -> bool:
         """Tell whether an exception of the running call is its cancellation by the worker."""
@@ -100,13 +106,13 @@ class Slot:
 
     def stop_if_requested(self) -> None:
         """Cancel the running call if its event is to stop. A `def` handler must ask for itself."""
-        if self.thread is None and not self.expired and self.event and self.event.stop_requested:
-            self.expired = self.is_stopped = True
+        if self.thread is None and not self.cause and self.event and self.event.stop_requested:
+            self.cause = "stop"
             self._cancel()
 
     def expire(self, now_s: float) -> None:
         """Interrupt the running call, which has exceeded its timeout."""
-        self.expired = self.is_overdue = True
+        self.cause = "timeout"
         if self.thread is not None:
             self.thread.timed_out = True
             self._trace = self.thread.traceback() if self.thread.busy else None
@@ -115,6 +121,7 @@ class Slot:
     def interrupted(self, cancellation: BaseException) -> None:
         """Keep the traceback of a cancellation, so that `error` can show where the call was."""
         self._trace = self._trace or cancellation.__traceback__
+        self.ending = max(self.ending, CANCELLED)
 
     def error(self) -> TimeoutError:
         """Return the error of the call that timed out, with a traceback to where it was."""
@@ -138,7 +145,7 @@ class Slot:
 
     async def _limited(self, event: Delivery) -> object:
         """Call the handler in a scope of its own, and turn a timeout into a TimeoutError."""
-        if not self.expired:
+        if not self.cause:
             with anyio.CancelScope() as scope:
                 self._inner.add(scope)
                 try:
@@ -153,7 +160,7 @@ class Slot:
 
     async def _refuse(self) -> NoReturn:
         """Tell the middleware that the handler was interrupted, or may not start."""
-        if self.is_stopped:
+        if self.cause == "stop":
             await anyio.sleep_forever()  # Raises the cancellation.
-        self.timed_out = True
+        self.ending = max(self.ending, CANCELLED)
         raise self.error()
