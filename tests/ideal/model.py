@@ -64,11 +64,11 @@ class _Queue:
             return min(waiting, key=lambda n: self._turns[topic.events[n].key], default=None)
         return next((n for n in waiting if topic.events[n].key not in self.busy_keys), None)
 
-    def rank(self, number):
+    def rank(self, number, _worker):
         """Return an event's place among those of other topics with the same priority."""
         return self.topic.events[number].due_s
 
-    def start(self, number, now_s):
+    def start(self, number, now_s, _worker):
         """Start an event, and return when it ends."""
         key = self.topic.events[number].key
         self._waiting[self._owners[number]].remove(number)
@@ -81,11 +81,11 @@ class _Queue:
 
 
 class TurnQueue(_Queue):
-    """A topic that takes turns with the others, and whose partitions take turns too."""
+    """A topic that takes turns with the others in each worker, and whose partitions take turns too."""
 
     def __init__(self, topic, owners):
         super().__init__(topic, owners)
-        self._last_start = (-math.inf, 0)
+        self._last_starts = {}
         self._partitions = list(range(topic.partitions))
 
     def _choose(self, waiting):
@@ -95,13 +95,13 @@ class TurnQueue(_Queue):
                 return number
         return None
 
-    def rank(self, _number):
-        return self._last_start
+    def rank(self, _number, worker):
+        return self._last_starts.get(worker, (-math.inf, 0))
 
-    def start(self, number, now_s):
-        self._last_start = (now_s, next(self._places))
+    def start(self, number, now_s, worker):
+        self._last_starts[worker] = (now_s, next(self._places))
         self._partitions.sort(key=self.topic.places[number].__eq__)
-        return super().start(number, now_s)
+        return super().start(number, now_s, worker)
 
 
 def run_ideal(workload, owners, shuffle=None, kind=_Queue):
@@ -125,7 +125,7 @@ def run_ideal(workload, owners, shuffle=None, kind=_Queue):
         while choice := _most_urgent(queues, free):
             *_, index, number, worker = choice
             free.remove(worker)
-            heappush(running, (queues[index].start(number, now_s), worker, index, number))
+            heappush(running, (queues[index].start(number, now_s, worker), worker, index, number))
         ends_s = running[0][0] if running else math.inf
         now_s = min(ends_s, *(queue.next_change_s() for queue in queues))
     return [queue.starts_s for queue in queues]
@@ -134,7 +134,7 @@ def run_ideal(workload, owners, shuffle=None, kind=_Queue):
 def _most_urgent(queues, free):
     """Choose by priority, then by rank, and then the slot that has been free for longest."""
     choices = (
-        (-queue.topic.priority, queue.rank(number), place, index, number, worker)
+        (-queue.topic.priority, queue.rank(number, worker), place, index, number, worker)
         for place, worker in enumerate(dict.fromkeys(free))
         for index, queue in enumerate(queues)
         if (number := queue.first(worker)) is not None

@@ -4,8 +4,8 @@ import pytest
 
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.members import Member
-from tests.ideal.comparing import compare
-from tests.ideal.model import run_ideal
+from tests.ideal.comparing import compare, delivery_figure, turn_figures
+from tests.ideal.model import TurnQueue, run_ideal
 from tests.ideal.workloads import Event, Topic, Workload
 
 
@@ -38,6 +38,33 @@ def test_an_ordered_partition_waits_for_its_owner():
 
 def test_a_rate_spaces_the_starts():
     assert starts(topic("a", [0] * 3, 0, rate=0.5))[0] == pytest.approx([0, 2, 4])
+
+
+def test_topics_take_turns_in_the_queue_that_judges_turns():
+    workload = Workload(1, 1, [topic("a", [0, 0]), topic("b", [0, 0])])
+    assert run_ideal(workload, [[0, 0]] * 2, kind=TurnQueue) == [[0, 2], [1, 3]]
+
+
+@pytest.mark.parametrize(
+    ("workers", "options", "delay_s", "rejected"),
+    [
+        (2, {"partitions": 3}, 0, ["partition"]),
+        (2, {"mode": "fair", "keys": [0, 1] * 30}, 0, ["key"]),
+        (1, {"partitions": 3}, 0, []),
+        (1, {"partitions": 3}, 200, ["partition"]),
+    ],
+)
+def test_only_a_full_buffer_may_serve_one_line_after_another(workers, options, delay_s, rejected):
+    own = topic("a", [0] * 60, **options)
+    workload = Workload(workers, 1, [own])
+    order = sorted(range(60), key=lambda n: (own.places[n], own.events[n].key or 0))
+    real_s = [[delay_s + order.index(n) // workers for n in range(60)]]
+    figures = turn_figures(workload, real_s, run_ideal(workload, [[0] * 60], kind=TurnQueue))
+    assert [one.name for one in figures if one.share > 1] == rejected
+
+
+def test_two_deliveries_for_each_start_are_rejected():
+    assert delivery_figure([range(20)], range(20)).share > 1
 
 
 def lone_urgent_events():

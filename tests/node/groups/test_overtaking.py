@@ -107,7 +107,7 @@ async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
             await fleet.add("urgent", "t")
         await db.publish_many("t", jobs([20] * 9))
         await trio.sleep(2)
-        await db.publish_many("urgent", jobs([1] * 4, "urgent"))
+        await db.publish_many("urgent", jobs([1.01] * 4, "urgent"))
         await trio.sleep(23)
         assert sum(name.startswith("urgent") for name in fleet.starts) == 4
 
@@ -251,17 +251,18 @@ async def test_an_event_that_comes_back_has_used_no_rate(node, db):
 
 
 @pytest.mark.long
-async def test_a_backlog_in_one_partition_gets_at_most_its_turns_and_half_the_rest(node, db):
-    await db.create_topic("wide", 2)
-    keys = {partition_for(key.encode(), b"", 2): key for key in "abcdef"}
+async def test_a_backlog_in_one_partition_gets_every_third_delivery(node, db):
+    await db.create_topic("wide", 6)
+    keys = {partition_for(key.encode(), b"", 6): key for key in map(str, range(50))}
     async with fleet_of(node) as fleet:
         for _ in range(2):
             await fleet.add("wide")
-        await db.publish_many("wide", jobs([1] * 99, "old", key=keys[0]))
+        await db.publish_many("wide", jobs([0.4] + [1] * 99, "old", key=keys[0]))
         await trio.sleep(2.5)
-        await db.publish_many("wide", jobs([1] * 99, "new", key=keys[1]))
+        for n in range(1, 6):
+            await db.publish_many("wide", jobs([1] * 99, f"new{n}-", key=keys[n]))
         await trio.sleep(20)
-        assert 10 <= sum(name.startswith("new") for name in fleet.starts) < 20
+        assert 25 <= sum(name.startswith("new") for name in fleet.starts) <= 28
 
 
 @pytest.mark.long

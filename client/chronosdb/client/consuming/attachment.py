@@ -6,11 +6,11 @@ which let the node send more events, are combined too.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
@@ -103,7 +103,7 @@ class Attachment:
         #: None unless the node has sent `Sharing`.
         self.window: Window | None = None
         #: When an event of this node last started. The node that has waited longest is asked next.
-        self.started_s = -math.inf
+        self.started_s = 0.0
         self.permits = Permits(connection, subscription)
         #: How long the delivery that is being read has waited since the node sent it.
         self.age_s = 0.0
@@ -137,6 +137,8 @@ class Attachment:
         need not wait for this consumer to report its leases.
         """
         self._buffer_bytes = options.buffer_bytes
+        # Members take the nodes in different orders, so that they do not all ask the same at once.
+        self.started_s = -crc32(f"{self.subscription}{options.member}".encode())
         self.connection.bind(self.subscription, sink, leave)
         return self.connection.send_request(
             lambda request: m.Subscribe(

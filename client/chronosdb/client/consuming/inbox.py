@@ -93,7 +93,9 @@ class Inbox:
         self.on_freed: Callable[[], None] = lambda: None
         #: While a worker sets windows: fires when they may be out of date.
         self.outdated: Signal | None = None
-        #: Whether they are all closed and the buffer is empty, and whether no node has events either.
+        #: Called when the nodes change, or one says whether the group has other members.
+        self.on_sharing: Callable[[], None] = lambda: None
+        #: Whether the windows are all closed and the buffer is empty, and whether no node has events either.
         self.is_shut = self.is_dormant = False
         #: Whether an event that must run alone may be handed back. Later ones then overtake it.
         self.may_put_off = False
@@ -125,6 +127,7 @@ class Inbox:
         for chunk in [chunk for chunk in self._chunks if chunk.account is account]:
             self._truncate(chunk, chunk.handed)
         self.credits.detach(account)
+        self.on_sharing()
         self.outdate_windows()
         self.leases.orphans.update(chunk for chunk in self.leases if chunk.account is account)
 
@@ -154,7 +157,7 @@ class Inbox:
         if not self._chunks or (starts := (chunk := self._chunks[0]).starts) is None:
             return False
         number = chunk.number + chunk.handed
-        if number < starts.announced and starts.now_s() < starts.fresh_until_s:
+        if number < starts.announced and starts.now_s() < starts.connection.fresh_until_s:
             return False
         starts.prepare(number, max(limit, self._slots - self.credits.held))
         self.announcing.fire()
@@ -346,7 +349,7 @@ class Inbox:
             starts = None if reserves else chunk.starts
             if starts is not None:
                 stop = min(stop, starts.announced - chunk.number)
-                if stop <= start or now_s >= starts.fresh_until_s:
+                if stop <= start or now_s >= starts.connection.fresh_until_s:
                     break
             chunk.check_for_suspend()
             if chunk.needs and (stop := self._isolate(chunk, start, stop)) == start:

@@ -181,11 +181,7 @@ class NodeSubscription:
                     attachment.window.note_delivery(starts.received)
             self._inbox.outdate_windows()
         elif isinstance(message, m.Sharing):
-            changed = self._inbox.outdate_windows
-            window = attachment.window or Window(attachment.connection, self._number, changed)
-            window.note_sharing(message)
-            attachment.window = window
-            changed()
+            self._note_sharing(attachment, message)
         elif isinstance(message, m.TakenBack):
             self._drop_taken_back(attachment, message.first)
         elif isinstance(message, m.Inquire) and message.stop:
@@ -229,10 +225,20 @@ class NodeSubscription:
         ).wait(m.Done)
         if self.attachment is attachment:  # False if `leave` was called meanwhile.
             self.confirmed = True
+            self._inbox.on_sharing()
             self._inbox.maybe_idle.set()
             self._changed()
             self.return_credits()
         return attachment
+
+    def _note_sharing(self, attachment: Attachment, message: m.Sharing) -> None:
+        changed = self._inbox.outdate_windows
+        window = attachment.window or Window(attachment.connection, self._number, changed)
+        attachment.window = window
+        window.note_sharing(message)
+        changed()
+        if message.has_events is None:
+            self._inbox.on_sharing()
 
     def _drop_taken_back(self, attachment: Attachment, first: int) -> None:
         """Drop the events that the node took back from this silent consumer, and confirm it."""

@@ -45,7 +45,7 @@ class Starts:
         clock: NodeClock,
         on_ready: Callable[[], None],
     ) -> None:
-        self._connection = connection
+        self.connection = connection
         self._subscription = subscription
         self._clock = clock
         self._on_ready = on_ready
@@ -54,9 +54,8 @@ class Starts:
         self.received = 0
         #: No event from this number on has started. Other threads may raise it.
         self.started = 0
-        #: The events below this number may start, until `fresh_until_s`.
+        #: The events below this number may start, until the connection's `fresh_until_s`.
         self.announced = 0
-        self.fresh_until_s = -math.inf
         #: Since when an event has waited for an announcement to be written or a ping to be
         #: answered.
         self.waiting_since_s: float | None = None
@@ -69,14 +68,15 @@ class Starts:
 
     def note_delivery(self, age_s: float) -> None:
         """Count a delivery that the node sent `age_s` before it was read as a sign of life."""
-        self.fresh_until_s = max(self.fresh_until_s, self._connection.received_s - age_s + FRESH_S)
+        until_s = self.connection.received_s - age_s + FRESH_S
+        self.connection.fresh_until_s = max(self.connection.fresh_until_s, until_s)
 
     def try_start(self, number: int) -> bool:
         """Return whether event `number` may start now. Thread-safe.
 
         If it may, it is counted as started, so that `retract` leaves it announced.
         """
-        if number >= self.announced or self.now_s() >= self.fresh_until_s:
+        if number >= self.announced or self.now_s() >= self.connection.fresh_until_s:
             return False
         if number >= self.started:  # No thread switch can separate this from the next line.
             self.started = number + 1
@@ -100,7 +100,7 @@ class Starts:
             if likely < _MANY:
                 self._wanted = min(self._wanted, self.received)
             self._send()
-        if now_s >= self.fresh_until_s and not self._is_pinging:
+        if now_s >= self.connection.fresh_until_s and not self._is_pinging:
             self._ping(FRESH_S)
 
     @property
@@ -122,10 +122,10 @@ class Starts:
 
     def _send(self, *, confirms: bool = False) -> None:
         def make() -> m.Starting:
-            self._connection.after_write(partial(self._written, self._wanted))
+            self.connection.after_write(partial(self._written, self._wanted))
             return m.Starting(self._subscription, self.started, self._wanted, confirms)
 
-        self._connection.send_one_way(make)
+        self.connection.send_one_way(make)
 
     def _written(self, announced: int) -> None:
         """Let the announced events start, now that their `Starting` message has been written."""
@@ -148,13 +148,13 @@ class Starts:
             if now_s - sent_s > limit_s:
                 self._ping(2 * (now_s - sent_s))  # The network may just be slow.
                 return
-            self.fresh_until_s = now_s + FRESH_S
+            self.connection.fresh_until_s = now_s + FRESH_S
             self._clock.doubt()
             self._clock.observe(response.server_ms, now_s)
             self._end_wait()
 
         self._is_pinging = True
-        self._connection.send_request(m.Ping).then(on_response)
+        self.connection.send_request(m.Ping).then(on_response)
 
     def _end_wait(self) -> None:
         if not self._is_pinging and self.waiting_since_s is not None:

@@ -13,6 +13,7 @@ from typing import Final
 
 from chronosdb.client.consuming.attachment import Attachment
 from chronosdb.client.consuming.inbox import Inbox
+from chronosdb.client.runtime.threads import loop_clock
 
 #: Buffered events that have waited this long for a sign of life from their node fill no slot.
 _STUCK_S: Final = 0.1
@@ -36,6 +37,7 @@ class Windows:
     def __init__(self, inbox: Inbox, attachments: Callable[[], list[Attachment]]) -> None:
         self._inbox = inbox
         self._attachments = attachments
+        self._now_s = loop_clock()
 
     @property
     def is_asking(self) -> bool:
@@ -91,12 +93,8 @@ class Windows:
         """Count the events that have arrived and can start."""
         count = sum(len(chunk.claiming) for chunk in self._inbox.leases)
         for node in nodes:
-            starts = node.starts
-            if (
-                not starts
-                or starts.waiting_since_s is None
-                or starts.now_s() < starts.waiting_since_s + _STUCK_S
-            ):
+            since_s = node.starts.waiting_since_s if node.starts else None
+            if since_s is None or self._now_s() < since_s + _STUCK_S:
                 count += node.account.buffered
         return count
 

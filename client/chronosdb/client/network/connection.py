@@ -112,6 +112,8 @@ class Connection:
         #: The event loop time at which `welcome` arrived.
         self.opened_s = anyio.current_time()
         self._received_s = self._sent_s = self.opened_s
+        #: Until when the node's last sign of life lets events start; see `consuming/starts.py`.
+        self.fresh_until_s = self.opened_s
         #: While set, the reader gets no data, and the writer ends the loan before it writes.
         self._loan: Loan | None = None
         self._next_loan_s = self.opened_s

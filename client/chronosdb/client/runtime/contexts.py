@@ -45,7 +45,7 @@ def awaited_by(coroutine: Any) -> Any:
 
 def waiting_frames(awaited: Any, package: str) -> dict[str, Mapping[str, Any]]:
     """Return the variables of a package's functions in which a coroutine is suspended, by their names."""
-    frames = {}
+    frames: dict[str, Mapping[str, Any]] = {}
     while awaited is not None:
         if isinstance(awaited, types.CoroutineType) and (frame := awaited.cr_frame):
             if frame.f_globals.get("__name__", "").startswith(f"{package}."):

@@ -1,14 +1,14 @@
 """Which events a worker will start next, for the windows of `consuming/windows.py`.
 
 The handlers of a priority are *slow* once their slots are taken, and events would wait in their buffers
-for several ticks. They then get a turn for each free slot, plus some for the calls that will end in the
+for long. They then get a turn for each free slot, plus some for the calls that will end in the
 next moments. Each turn goes to one handler that has events, in the order in which `turns.py` starts them.
 When calls end quickly again, the nodes' estimate is good enough, and saves the messages.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -19,15 +19,18 @@ from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.windows import Windows, deal
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.worker.handler import Handler
 from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.turns import HandlerLane, Turns
 
 _TICK_S: Final = 0.1
-#: The ticks in which ended calls count towards a handler's speed. An urgent handler looks back less,
+#: Slots are slow if fewer calls end in this time than there are slots.
+_SLOW_S: Final = 0.17
+#: The time in which ended calls count towards a handler's speed. An urgent handler looks back less,
 #: because other workers start less urgent events while one of its own waits in a buffer.
-_TICKS: Final = 4
-_URGENT_TICKS: Final = 2
+_RECENT_S: Final = 0.36
+_URGENT_RECENT_S: Final = 0.16
 #: A handler stops being slow when it has not been found so for this many calls, or 4 for each slot.
 _FORGET: Final = 32
 #: A handler that has made none of those calls waits for its nodes to say that they have events, until
@@ -41,19 +44,26 @@ class _Pace:
     def __init__(self, slots: int) -> None:
         self.slots = slots
         self.ended = 0
-        self.at_ticks = deque([0] * 2 * _TICKS, 2 * _TICKS)
+        self._now_s = loop_clock()
+        self._ends_s: list[float] = []
 
-    def within(self, ticks: int) -> int:
-        return self.ended - self.at_ticks[-ticks]
+    def add(self) -> None:
+        self.ended += 1
+        self._ends_s.append(now_s := self._now_s())
+        if self._ends_s[0] < now_s - 4 * _RECENT_S:
+            del self._ends_s[: -self.within(2 * _RECENT_S)]
 
-    def ahead(self, ticks: int) -> int:
+    def within(self, span_s: float) -> int:
+        return len(self._ends_s) - bisect(self._ends_s, self._now_s() - span_s)
+
+    def ahead(self, span_s: float) -> int:
         """Return how many events to fetch ahead. One end in each slot says little of the speed."""
-        ended = self.within(ticks)
+        ended = self.within(span_s)
         return (max(ended - self.slots, ended // 3) + 1) // 2
 
-    def kept(self, ticks: int) -> int:
+    def kept(self, span_s: float) -> int:
         """Return how many may stay. That is more, so that few are fetched and then handed back."""
-        return min(self.within(ticks + 1), self.ahead(2 * ticks))
+        return min(self.within(span_s + _TICK_S), self.ahead(2 * span_s))
 
 
 @dataclass(slots=True, eq=False)
@@ -69,6 +79,19 @@ class _Share:
     #: Its level's count of calls when it was last found slow, and when it last ended one.
     when_slow: int = 0
     when_used: int = -_FORGET
+    #: Whether it may set windows.
+    applies: bool = False
+
+    @property
+    def is_taking(self) -> bool:
+        """Whether it has taken a slot, and not yet the event for it."""
+        return self.lane is not None and self.lane.is_taking
+
+    @property
+    def supply(self) -> int:
+        """For how many turns it has events that can start."""
+        is_held = self.inbox.closed or self.handler.rate or (self.lane and self.lane.is_blocked)
+        return 0 if is_held else max(0, self.windows.supply - self.is_taking)
 
 
 @dataclass(slots=True)
@@ -77,6 +100,9 @@ class _Level:
 
     pace: _Pace
     shares: dict[_Share, None] = field(default_factory=dict)
+    #: The turns that it has taken. If they are many, they last until this count, or the next tick.
+    taken: int = 0
+    refill_at: int = 0
 
 
 class Demand:
@@ -101,6 +127,8 @@ class Demand:
         windows = events._membership.windows  # noqa: SLF001 - not public
         share = _Share(handler, intake, lane, events._inbox, windows, _Pace(handler.concurrency))  # noqa: SLF001
         level.shares[share] = None
+        share.inbox.on_sharing = partial(self._note_sharing, share)
+        self._note_sharing(share)
         intake.on_free = partial(self._note_end, share, level)
         intake.on_start = partial(self._note_start, share, level)
 
@@ -116,45 +144,51 @@ class Demand:
         while True:
             with anyio.move_on_after(_CALM_S) as quiet:
                 await self._active.wait()
-            if quiet.cancelled_caught:
-                self._is_calm = True
-                self._tick()
+            self._is_calm |= quiet.cancelled_caught
+            if quiet.cancelled_caught and not self._tick():
                 await self._active.wait()
-            await anyio.sleep(_TICK_S)
+            await anyio.sleep(_TICK_S * (1 + self._has_slow))
             while self._tick():  # noqa: ASYNC110 - measures
                 await anyio.sleep(_TICK_S)
 
     def _tick(self) -> bool:
         """Find the slow handlers, and return whether the next tick could change anything."""
-        if self._has_slow:
-            self._changed.fire()
         is_active = self._has_slow = False
         for level in self._levels.values():
             pace = level.pace
-            awake = [share for share in level.shares if not share.inbox.is_dormant]
-            # Left to themselves, the nodes would each send an event for each of a handler's slots.
-            sent = sum(share.pace.slots * share.windows.sources for share in awake)
+            level.refill_at = 0
             is_full = self._turns is not None and not self._turns.free
-            is_slow = is_full and pace.within(2) < max(pace.slots, sent / 2)
+            # Left to themselves, the nodes would each send an event for each of a handler's slots.
+            sent = (share.pace.slots * share.windows.sources for share in level.shares)
+            ended = pace.within(_SLOW_S)
+            is_slow = is_full and (ended < pace.slots or 3 * ended < sum(sent))
+            is_recent = pace.within(_RECENT_S + _TICK_S) > 0
             for share in level.shares:
+                inbox = share.inbox
                 own = share.pace
-                is_busy = not share.intake.waiting and own.within(2) < own.slots
-                # A handler with a rate of its own waits for that, and not for a slot.
-                if (is_slow or is_busy) and not share.handler.rate:
+                is_busy = not share.intake.waiting and own.within(_SLOW_S) < own.slots
+                is_quick = pace.ended >= share.when_slow + max(_FORGET, 4 * own.slots)
+                if share.applies and (is_slow or is_busy):
                     share.when_slow = pace.ended
-                    share.inbox.outdated = self._changed
-                elif (
-                    pace.ended >= share.when_slow + max(_FORGET, 4 * own.slots)
-                    and share.inbox.outdated
-                ):
-                    share.inbox.outdated = None
+                    inbox.outdated = self._changed
+                elif inbox.outdated and (is_quick or not share.applies):
+                    inbox.outdated = None
                     share.windows.lift()
-                own.at_ticks.append(own.ended)
-                self._has_slow |= share.inbox.outdated is not None
-            pace.at_ticks.append(pace.ended)
-            is_active |= pace.within(2 * _TICKS) > 0 or any(one.windows.is_asking for one in awake)
-        self._ticked.fire()
+                    self._changed.fire()
+                if inbox.outdated:
+                    self._has_slow = True
+                    if self._is_calm or not inbox.is_shut:
+                        self._changed.fire()
+                if share.applies and not inbox.is_shut:
+                    is_active = is_active or is_recent or share.windows.is_asking
+        if self._has_slow:
+            self._ticked.fire()
         return is_active
+
+    def _note_sharing(self, share: _Share) -> None:
+        # A handler with a rate of its own waits for that, and not for a slot.
+        share.applies = share.windows.apply and not share.handler.rate
+        self._active.fire()
 
     def _note_start(self, share: _Share, level: _Level) -> None:
         level.shares[share] = level.shares.pop(share)
@@ -165,10 +199,10 @@ class Demand:
     def _note_end(self, share: _Share, own: _Level) -> None:
         """Count a call. This runs before any task can take its slot, which may then wait for an answer."""
         if share.intake.asked > share.pace.slots:
-            share.pace.ended += 1
+            share.pace.add()
             share.when_used = own.pace.ended
             for level in self._levels.values():
-                level.pace.ended += 1
+                level.pace.add()
                 if level is own:
                     break
         self._is_calm = False
@@ -179,66 +213,54 @@ class Demand:
     def _update(self) -> None:
         """Give the turns to one priority after another."""
         levels = list(self._levels.values())
-        free = (
-            next(iter(levels[0].shares)).intake.waiting if self._turns is None else self._turns.free
-        )
+        free = self._turns.free if self._turns else sum(s.intake.waiting for s in levels[0].shares)
         taken = 0
         for level in levels if self._has_slow else ():
-            ticks = _TICKS if level is levels[-1] else _URGENT_TICKS
-            taken += self._deal(level, free, taken, ticks)
+            if level.pace.ended >= level.refill_at:
+                self._deal(
+                    level, free, taken, _RECENT_S if level is levels[-1] else _URGENT_RECENT_S
+                )
+            taken += level.taken
 
-    def _deal(self, level: _Level, free: int, taken: int, ticks: int) -> int:
-        """Set a level's windows for the turns that are not `taken`, and return how many it takes."""
-        count = max(0, free + level.pace.ahead(ticks) - taken)
-        used = level.pace.ended - _FORGET
+    def _deal(self, level: _Level, free: int, taken: int, span_s: float) -> None:
+        """Set a level's windows for the turns that are not `taken`."""
+        ahead = level.pace.ahead(span_s)
+        count = max(0, free + ahead - taken)
         # The first in line get the turns. The others matter only if they have events to hand back.
         line: list[tuple[_Share, int, bool]] = []
+        limits = []
         takers = 0
         for share in level.shares:
             inbox = share.inbox
-            is_reached = takers < count
-            is_likely = self._is_calm or share.when_used > used
-            if not inbox.is_shut or (is_reached and (is_likely or not inbox.is_dormant)):
-                usable = is_reached and self._usable(share, level, ticks)
-                line.append((share, usable, is_reached))
-                takers += usable > 0
-        dealt = deal(count, [usable for _, usable, _ in line])
+            is_likely = self._is_calm or share.when_used + _FORGET > level.pace.ended
+            if not inbox.is_shut or (takers < count and (is_likely or not inbox.is_dormant)):
+                later = ahead if share.pace.slots >= level.pace.slots else 0
+                most = share.intake.waiting - share.is_taking + later if takers < count else 0
+                limits.append(most and min(most, share.supply))
+                line.append((share, most, is_likely))
+                takers += limits[-1] > 0
+        dealt = deal(count, limits)
         spare = count - sum(dealt)
-        excess = -2 * (free + level.pace.kept(ticks))
-        for (share, _, is_reached), turns in zip(line, dealt, strict=True):
+        excess = -2 * (free + level.pace.kept(span_s))
+        for (share, most, is_likely), turns in zip(line, dealt, strict=True):
             inbox = share.inbox
-            is_likely = self._is_calm or share.when_used > used
             if inbox.outdated is None or inbox.closed:
                 continue
-            if not share.windows.apply:
-                share.windows.lift()
-                continue
-            taking = share.lane is not None and share.lane.is_taking
-            most = self._most(share, level, ticks)
-            possible = taking + min(most, max(turns + spare, is_reached))
-            is_idle = free > 0 and share.intake.waiting > 0
-            share.windows.set(
-                taking + turns, possible, possible if spare and is_likely else 0, is_idle=is_idle
-            )
-            excess += inbox.credits.buffered - taking
-            has_surplus = excess > 0 or inbox.credits.buffered > 2 * max(
-                most, share.pace.kept(ticks)
-            )
-            if has_surplus and inbox.credits.buffered > taking + turns:
-                inbox.release_buffer(keep=taking + turns)
-            if possible and share.windows.is_asking:
+            own = kept = int(share.is_taking)
+            waiting = share.intake.waiting
+            # What waits for the handler's own concurrency takes no turn from another.
+            is_capped = share.pace.slots < level.pace.slots and turns + own >= waiting
+            if is_capped:
+                own += share.pace.ahead(span_s)
+                kept += 2 * (turns + share.pace.kept(span_s))
+            possible = own + min(most, max(1, turns + spare))
+            unasked = possible if spare and is_likely else 0
+            share.windows.set(own + turns, possible, unasked, is_idle=min(free, waiting) > 0)
+            surplus = inbox.credits.buffered - kept
+            excess += 0 if is_capped else surplus
+            if inbox.credits.buffered > own + turns and (surplus if is_capped else excess) > 0:
+                inbox.release_buffer(keep=own + turns)
+            if not inbox.is_shut and (ahead or share.windows.is_asking):
                 self._active.fire()  # A tick must end this.
-        return count - spare
-
-    def _most(self, share: _Share, level: _Level, ticks: int) -> int:
-        """Return how many turns the handler's own concurrency lets it take."""
-        pace = share.pace if share.pace.slots < level.pace.slots else level.pace
-        return share.intake.waiting + pace.ahead(ticks)
-
-    def _usable(self, share: _Share, level: _Level, ticks: int) -> int:
-        """Return for how many turns the handler has events."""
-        lane = share.lane
-        if share.inbox.closed or share.handler.rate or (lane and lane.is_blocked):
-            return 0
-        usable = min(share.windows.supply, self._most(share, level, ticks))
-        return max(0, usable - (lane is not None and lane.is_taking))
+        level.taken = count - spare
+        level.refill_at = 0 if spare or taken else level.pace.ended + ahead // 3

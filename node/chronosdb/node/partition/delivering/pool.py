@@ -38,10 +38,11 @@ class Pool:
         #: The callbacks of the partitions that wait for a member with capacity, each with the number
         #: of its turn, and the time since when its next event has waited.
         self._waiting: dict[Callable[[], None], tuple[int, float]] = {}
+        #: The number of the latest turn.
         self.turns = 0
         #: The callbacks of those that have events to send, and of the members without windows, which
         #: hand their buffers back only for a member that asks.
-        self.backlog: set[Callable[[], None]] = set()
+        self._backlog: set[Callable[[], None]] = set()
         #: The members with windows that were last told of no backlog, and of one.
         self._told: tuple[dict[int, Member], dict[int, Member]] = {}, {}
         #: How often a member has reported that it has finished events.
@@ -78,6 +79,8 @@ class Pool:
         self.isolating.pop(member.id, None)
         for told in self._told:
             told.pop(member.id, None)
+            if len(self.members) == 1:
+                told.clear()
         self.forget(member.wake)
         self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
         if self.sole is not None:
@@ -88,18 +91,18 @@ class Pool:
         """Note that a member may have capacity or be idle, and wake the waiting partitions.
 
         Partitions are served round robin, so that none starves. That alone would delay the events
-        of a busy one, so every second delivery comes from the partition with the oldest event.
+        of a busy one, so every third delivery comes from the partition with the oldest event.
         """
         if self.sole is None:
             self._ready[member.id] = member
             if member.idle:
                 self._idle[member.id] = member
-            if member.id not in self._told[bool(self.backlog)]:
+            if member.id not in self._told[bool(self._backlog)]:
                 self._tell(member)
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
             line = sorted(waiting, key=waiting.__getitem__)
-            if self.delivered % 2:
+            if self.delivered % 3 == 1:
                 oldest = min(line, key=lambda wake: waiting[wake][1])
                 if waiting[oldest][1] + _OLDER_MS < waiting[line[0]][1]:
                     oldest()
@@ -117,15 +120,17 @@ class Pool:
 
     def note_backlog(self, wake: Callable[[], None], *, has_events: bool) -> None:
         """Note whether a partition's events wait, so that workers ask only where some do."""
-        had_events = bool(self.backlog)
-        (self.backlog.add if has_events else self.backlog.discard)(wake)
-        if had_events != bool(self.backlog):
+        if has_events == (wake in self._backlog):
+            return
+        had_events = bool(self._backlog)
+        (self._backlog.add if has_events else self._backlog.discard)(wake)
+        if had_events != bool(self._backlog):
             misled = self._told[had_events].values()
             for member in list(islice(misled, _TOLD_AT_ONCE if had_events else None)):
                 self._tell(member)
 
     def _tell(self, member: Member) -> None:
-        has_events = bool(self.backlog)
+        has_events = bool(self._backlog)
         self._told[not has_events].pop(member.id, None)
         if self.sole is None and member.slots is not None and member.slots.state is DECLARED:
             self._told[has_events][member.id] = member

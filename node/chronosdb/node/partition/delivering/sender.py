@@ -139,8 +139,7 @@ class Sender:
                 self._pass_over(group, positions_of(grants, visible)[:upto], expiry, limit, end)
             group.count_slots(member)
             self._read_more_keys(group)
-        if group.pool.backlog and not group.is_sweeping:
-            group.pool.note_backlog(group.host.wake, has_events=False)
+        group.pool.note_backlog(group.host.wake, has_events=group.is_sweeping)
         group.reader.release()
         return False
 
