@@ -97,6 +97,17 @@ async def test_a_handler_at_its_own_concurrency_leaves_the_other_slots_in_use(no
             assert sum(name.startswith("plain") for name in fleet.starts) == 12
 
 
+async def test_a_busy_worker_keeps_its_buffer_once_it_is_the_only_member(node, db):
+    async with fleet_of(node) as fleet:
+        await fleet.add()
+        async with fleet_of(node) as others:
+            await others.add()
+            await db.publish_many("t", jobs([9] * 10))
+            await trio.sleep(1)
+        await trio.sleep(1)
+        assert (await db.group("t", "g")).partitions[0].leased == 10
+
+
 async def test_a_partition_keeps_its_turn_if_its_event_is_handed_back(client, db):
     await db.create_topic("wide", 3)
     events = jobs([0] * 30)

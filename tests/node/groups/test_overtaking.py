@@ -262,7 +262,7 @@ async def test_a_backlog_in_one_partition_gets_every_third_delivery(node, db):
         for n in range(1, 6):
             await db.publish_many("wide", jobs([1] * 99, f"new{n}-", key=keys[n]))
         await trio.sleep(20)
-        assert 25 <= sum(name.startswith("new") for name in fleet.starts) <= 28
+        assert sum(name.startswith("new") for name in list(fleet.starts)[-30:]) == 20
 
 
 @pytest.mark.long

@@ -62,7 +62,8 @@ class Windows:
 
     def lift(self) -> None:
         """Let the nodes decide what they send."""
-        self._inbox.is_shut = self._inbox.is_dormant = False
+        self._inbox.outdate_windows()
+        self._inbox.outdated = None
         for node in self._attachments():
             node.set_window(None, is_idle=False)
 

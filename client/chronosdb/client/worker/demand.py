@@ -171,10 +171,8 @@ class Demand:
                 if share.applies and (is_slow or is_busy):
                     share.when_slow = pace.ended
                     inbox.outdated = self._changed
-                elif inbox.outdated and (is_quick or not share.applies):
-                    inbox.outdated = None
+                elif inbox.outdated and is_quick:
                     share.windows.lift()
-                    self._changed.fire()
                 if inbox.outdated:
                     self._has_slow = True
                     if self._is_calm or not inbox.is_shut:
@@ -188,6 +186,8 @@ class Demand:
     def _note_sharing(self, share: _Share) -> None:
         # A handler with a rate of its own waits for that, and not for a slot.
         share.applies = share.windows.apply and not share.handler.rate
+        if not share.applies:
+            share.windows.lift()
         self._active.fire()
 
     def _note_start(self, share: _Share, level: _Level) -> None:
@@ -258,8 +258,8 @@ class Demand:
             share.windows.set(own + turns, possible, unasked, is_idle=min(free, waiting) > 0)
             surplus = inbox.credits.buffered - kept
             excess += 0 if is_capped else surplus
-            if inbox.credits.buffered > own + turns and (surplus if is_capped else excess) > 0:
-                inbox.release_buffer(keep=own + turns)
+            if inbox.credits.buffered > possible and (surplus if is_capped else excess) > 0:
+                inbox.release_buffer(keep=possible)
             if not inbox.is_shut and (ahead or share.windows.is_asking):
                 self._active.fire()  # A tick must end this.
         level.taken = count - spare
