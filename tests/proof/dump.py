@@ -52,6 +52,7 @@ _BOOKKEEPING: Final = {
     Kind.LOANS,
     Kind.SEAL,
     Kind.CLOCK,
+    Kind.HIDE,  # Only in what is left of a deleted topic, since split ones are not dumped.
 }
 
 
@@ -67,7 +68,7 @@ def dump(
     for directory in find_live_logs(disk, DataDir(data_dir).partitions):
         topic_id, partition = directory.rpartition("/")[2].split("-")
         topic = topics.get(int(topic_id), f"deleted {topic_id}")
-        if topic not in UNDUMPED_TOPICS:
+        if topic not in UNDUMPED_TOPICS and not topic.startswith("brief-"):
             dump_log(recorder, disk, directory, topic, int(partition))
 
 

@@ -32,7 +32,8 @@ async def shorten_log(world: World, supervisor: Supervisor, random: Random) -> N
             world.trace.fault("I14 checked")
             capacity, disk.capacity = disk.capacity, 1 << 40
             for path, data in cut.items():
-                disk.write_file_atomic(path, data)
+                if disk.exists(path.rpartition("/")[0]):  # The start removes deleted topics.
+                    disk.write_file_atomic(path, data)
             disk.capacity = capacity
         await supervisor.kill()  # This checks that the logs hold all that was acknowledged.
         await supervisor.start()

@@ -263,7 +263,8 @@ class Rules:
         model = self.model
         found = {one.partition for one in model.named(id, key)}
         others = (index for index in range(len(model.logs)) if index not in found)
-        events = (one for index in others for one in model.unfinished_of(index, id))
+        finders = model.unfinished_of, model.old_of
+        events = (one for index in others for find in finders for one in find(index, id))
         return any(key in {None, one.key} for one in events)
 
     async def reschedule(self, via, id, key, at):  # noqa: A002
@@ -621,7 +622,7 @@ class Rules:
         if model.settings.cleanup == "compact":
             await audit.fired(self.world, model)
         await self.world.advance_to(model.now + hours)
-        if model.settings.cleanup != "keep":
+        if model.settings.cleanup != "keep" or model.settings.forgets:
             await self.world.age()
         for name in webhooks:
             await self.world.db.resume_group(TOPIC, name)

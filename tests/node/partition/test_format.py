@@ -37,13 +37,16 @@ def row(record: Record) -> str:
 
 
 def stored_views() -> KeyValue:
-    """Checkpoint the example log plus one pending event, and return the store."""
+    """Checkpoint the example log plus a pending event and old ones, and return the store."""
     pending = EventBatch(encode_batch([Row(b"later", T_MS + 9000, b"", b"", b"?")]))
     log = example_log(records.publish(pending, T_MS + 1000, 1))
     store = MemoryKV()
     state = PartitionState(log, LOG_ID, store, T_MS)
     state.recover()
-    state.begin_checkpoint().write()
+    state.groups.apply(records.Group("behind", 0), T_MS)
+    window = state.prepare_checkpoint()
+    state.old.plan(log.next_position)
+    state.begin_checkpoint(window).write()
     return store
 
 

@@ -33,6 +33,7 @@ PAUSES_S: Final = {
     "worker": 8,
     "topic": 20,
     "refusals": 8,
+    "retention": 60,
 }
 
 
@@ -170,6 +171,12 @@ class Traffic:
         async with self._connect(self._settings["token"]) as db:
             async for _ in db.replay("python", follow=True, **_recent()):
                 break
+
+    async def retention(self, _number: int) -> None:
+        """Shorten the retention of the topics that the frameworks create, which is days."""
+        for topic in await self._db.topics():
+            if topic.name.startswith(("celery", "django")) and "__bindings" not in topic.name:
+                await self._db.update_topic(topic.name, retention="1m", dedup_window_ms=60_000)
 
     def api(self, number: int) -> httpx.AsyncClient:
         """Return an HTTP client for each node in turn. It raises unless a request succeeds."""
