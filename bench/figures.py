@@ -32,7 +32,7 @@ def _day(work: str, case: str, figure: str) -> Row:
 
 
 def _stored(work: str, result: str) -> Row:
-    return Row(f"12.4 M pending: {work}", "bench", "pending", result, "12,400,000 stored", None)
+    return Row(f"12.4 M stored: {work}", "bench", "pending", result, "12,400,000 stored", None)
 
 
 #: At most six, each of which can be read alone. Some must be unfavourable.
