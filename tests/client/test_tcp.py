@@ -60,13 +60,17 @@ def test_closed_port_raises_connection_lost(backend: str) -> None:
 def test_every_address_of_a_name_is_tried(backend, monkeypatch):
     """The first address accepts but never responds, the second refuses, and the third works."""
 
-    async def resolve(*_, **__):
+    system = socket.getaddrinfo
+
+    def resolve(host, *args, **options):
+        if host != "nodes.test":
+            return system(host, *args, **options)
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (f"127.0.0.{n}", 0)) for n in (3, 2, 1)]
 
     async def check():
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
         port = listener.extra(SocketAttribute.local_port)
-        monkeypatch.setattr(anyio, "getaddrinfo", resolve)
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
         async with listener, anyio.create_task_group() as tasks:
             tasks.start_soon(listener.serve, serve)
             with socket.create_server(("127.0.0.3", port)):

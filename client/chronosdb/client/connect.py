@@ -20,7 +20,8 @@ from chronosdb.client.network.retry import Retry
 from chronosdb.client.network.tls import Tls, check_tls
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
-from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
+from chronosdb.client.runtime.names import NODE_NAMES, unresolved
+from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp
 from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.common.arguments import check_text, check_timeout
 from chronosdb.wire import messages as m
@@ -77,7 +78,7 @@ async def connect(
         check_text("client_name", client_name or CLIENT_NAME, MAX_CLIENT_NAME_CHARS),
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
     )
-    resolve = resolve_host if stream_factory is open_tcp else None
+    look_up = NODE_NAMES.look_up if stream_factory is open_tcp else unresolved
     # Never correct a clock that the program has supplied itself.
     corrects = seams.now_ms is Seams().now_ms and not own_clock
     clock = WallClock(seams.now_ms) if corrects else None
@@ -88,7 +89,7 @@ async def connect(
         hello,
         stream_factory,
         seams,
-        resolve,
+        look_up,
         check_tls(tls),
         clock,
     )
@@ -106,5 +107,5 @@ async def connect(
 
 async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
     with anyio.move_on_after(retry.timeout_s):
-        return await dialer.dial(retry.timeout_s)
+        return await dialer.dial(retry.timeout_s, is_only_try=True)
     raise Timeout(f"no connection within {retry.timeout_s:g} s; check that the node is reachable")

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 import ssl
+from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import anyio
@@ -15,17 +18,19 @@ from chronosdb.client.network.connection import READ_BYTES, Connection
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.tls import start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
-from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
+from chronosdb.client.runtime.names import Lookup, unresolved
+from chronosdb.client.runtime.race import Race
+from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError, TlsError
 from chronosdb.wire.limits import PROTOCOL_VERSION
 
-#: The timeout for connecting to one address, including the handshake.
+#: The timeout for connecting to one address, including the handshake but not the lookup.
 DIAL_S: Final = 5.0
-#: The head start of each IP address of a name over the next, as in Happy Eyeballs.
-_STAGGER_S: Final = 0.25
+#: After waiting this long for a lookup, the other addresses get their turn.
+_LOOKUP_TURN_S: Final = 1.0
 #: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
 
@@ -38,83 +43,69 @@ class Dialer:
     hello: m.Hello = field(repr=False)
     open_stream: StreamFactory
     seams: Seams
-    #: If None, host names are passed to `open_stream` unresolved.
-    resolve: Resolver | None = None
+    look_up: Callable[[str], Lookup] = unresolved
     tls: ssl.SSLContext | None = None
     #: Gets the nodes' times. None if the client's clock is never corrected.
     clock: WallClock | None = None
 
-    async def dial(self, within_s: float = math.inf) -> Connection:
+    async def dial(self, within_s: float = math.inf, *, is_only_try: bool = False) -> Connection:
         """Connect to the first known address that completes the handshake.
 
         The remaining time is split between the addresses, so an unresponsive one cannot use it all.
+        With `is_only_try`, a name whose earlier answer has failed is tried again with the new one.
 
         Raises:
             ChronosError: all addresses failed. The error is retryable unless every node rejected
                 the client permanently, for example because of a wrong token.
         """
         failures: list[ChronosError] = []
-        addresses = self.known_addresses.in_order()
+        waiting = deque(self.known_addresses.in_order())
+        lookups: dict[Address, Lookup] = {}
+        outdated: set[Address] = set()
         ends_s = anyio.current_time() + within_s
-        for left, address in zip(range(len(addresses), 0, -1), addresses, strict=True):
+        while waiting:
+            left = len(waiting)
             share_s = (ends_s - anyio.current_time()) / left if left > 1 else DIAL_S
+            address = waiting.popleft()
+            lookup = lookups[address] = lookups.get(address) or self.look_up(address.host)
             try:
-                return await self.dial_one(address, min(share_s, DIAL_S))
+                with anyio.move_on_after(min(share_s, _LOOKUP_TURN_S)) as turn:
+                    hosts = await _hosts(address, lookup, fresh=address in outdated)
+                if turn.cancelled_caught:
+                    waiting.append(address)
+                    continue
+                if is_only_try and not lookup.is_done:
+                    outdated.add(address)
+                    waiting.append(address)
+                return await self._dial_hosts(address, hosts, min(share_s, DIAL_S))
             except ChronosError as error:
                 self.known_addresses.failed(address)
                 failures.append(error)
         # Prefer a retryable error, since that node may recover, and then an informative one.
         raise max(failures, key=lambda error: (error.retryable, isinstance(error, TlsError)))
 
-    async def dial_one(self, address: Address, within_s: float = DIAL_S) -> Connection:
+    async def dial_one(self, address: Address) -> Connection:
         """Connect to the node at `address`, or raise ChronosError."""
-        try:
-            with anyio.fail_after(within_s), stream_errors(f"connecting to {address}"):
-                hosts = [address.host] if self.resolve is None else await self.resolve(address.host)
-                if len(hosts) == 1:
-                    stream = await self.open_stream(hosts[0], address.port)
-                    connection = await self._handshake(stream, address)
-                else:
-                    connection = await self._race(address, hosts[:MAX_ADDRESSES])
-                connection.dialled = address
-                return connection
-        except TimeoutError:
-            raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s") from None
+        hosts = await _hosts(address, self.look_up(address.host))
+        return await self._dial_hosts(address, hosts, DIAL_S)
 
-    async def _race(self, address: Address, hosts: list[str]) -> Connection:
-        """Connect to a host's IP addresses concurrently, and return the first working connection.
+    async def _dial_hosts(self, address: Address, hosts: list[str], within_s: float) -> Connection:
+        """Connect to a name's IP addresses concurrently, and return the first working connection.
 
         A connection must complete the protocol handshake, because a hung node still accepts TCP.
         """
-        connected: list[tuple[ByteStream, Connection]] = []
-        failures: list[ChronosError] = []
 
-        async def attempt(host: str, failed: anyio.Event) -> None:
-            try:
-                with stream_errors(f"connecting to {address}"):
-                    stream = await self.open_stream(host, address.port)
-                    connected.append((stream, await self._handshake(stream, address)))
-            except ChronosError as error:
-                failures.append(error)
-                failed.set()
-            else:
-                attempts.cancel_scope.cancel()
+        async def attempt(host: str) -> Connection:
+            with stream_errors(f"connecting to {address}"):
+                return await self._handshake(await self.open_stream(host, address.port), address)
 
-        try:
-            async with anyio.create_task_group() as attempts:
-                for host in hosts:
-                    failed = anyio.Event()
-                    attempts.start_soon(attempt, host, failed)
-                    with anyio.move_on_after(_STAGGER_S):
-                        await failed.wait()
-            if connected:
-                return connected.pop(0)[1]
-        finally:
-            with anyio.CancelScope(shield=True):
-                for stream, _ in connected:
-                    await anyio.aclose_forcefully(stream)
         # A rejection by a node is more informative than a failure to connect.
-        raise min(failures, key=lambda error: type(error) is ConnectionLost)
+        race = new_race(lambda errors: min(errors, key=lambda one: type(one) is ConnectionLost))
+        with anyio.move_on_after(within_s):
+            connection = await race.staggered([partial(attempt, host) for host in hosts])
+            connection.dialled = address
+            return connection
+        raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s")
 
     async def _handshake(self, stream: ByteStream, address: Address) -> Connection:
         """Start TLS if configured, and exchange Hello and Welcome. Close the stream on failure."""
@@ -131,6 +122,22 @@ class Dialer:
         except BaseException:
             await anyio.aclose_forcefully(stream)
             raise
+
+
+def new_race(
+    explain: Callable[[list[ChronosError]], ChronosError],
+) -> Race[Connection, ChronosError]:
+    """Prepare a race between ways to connect to a node."""
+
+    async def discard(connection: Connection) -> None:
+        await connection.discard(ConnectionLost("another connection was opened first"))
+
+    return Race(ChronosError, discard, explain)
+
+
+async def _hosts(address: Address, lookup: Lookup, *, fresh: bool = False) -> list[str]:
+    with stream_errors(f"connecting to {address}"):
+        return (await lookup.addresses(fresh=fresh))[:MAX_ADDRESSES]
 
 
 async def _first_message(stream: ByteStream, session: Session) -> object:

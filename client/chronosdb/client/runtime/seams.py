@@ -6,7 +6,6 @@ which tests can make virtual.
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import random
 import socket
@@ -28,8 +27,10 @@ from chronosdb.client.runtime.asyncio_stream import on_asyncio
 #: Opens a stream to (host, port); raises OSError when it cannot.
 StreamFactory: TypeAlias = Callable[[str, int], Awaitable[ByteStream]]
 
-#: Returns the IP addresses of a host; raises OSError when it cannot.
-Resolver: TypeAlias = Callable[[str], Awaitable[list[str]]]
+#: The error numbers with which a resolver says that a name has no address.
+UNKNOWN_NAME: Final = frozenset(
+    {socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)}
+)
 
 #: Returns the id of the current thread.
 this_thread: Final[Callable[[], int]] = get_ident
@@ -75,13 +76,12 @@ class Seams:
     uncounted_s: Callable[[], float] = system_uncounted_s
 
 
-async def resolve_host(host: str) -> list[str]:
-    """Return the IP addresses of `host`, in the system's order of preference."""
-    with suppress(ValueError):
-        ipaddress.ip_address(host)
-        return [host]
-    found = await anyio.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    return list(dict.fromkeys(address[0] for *_, address in found))
+def resolve_host(host: str) -> list[str]:
+    """Return the IP addresses of `host`, in the system's order of preference. This blocks."""
+    found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+    # A link-local IPv6 address is usable only with the number of its interface.
+    hosts = (f"{at[0]}%{at[3]}" if len(at) == 4 and at[3] else str(at[0]) for *_, at in found)
+    return list(dict.fromkeys(hosts))
 
 
 async def open_tcp(host: str, port: int) -> ByteStream:

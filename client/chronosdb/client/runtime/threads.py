@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -13,7 +12,6 @@ from queue import SimpleQueue
 from typing import Any, Final, Generic, TypeVar, cast
 
 from anyio.lowlevel import current_token
-from typing_extensions import override
 
 T = TypeVar("T")
 
@@ -87,37 +85,12 @@ def forget_async_library() -> None:
         sniffio.current_async_library_cvar.set(None)
 
 
-class _EventLoop(asyncio.SelectorEventLoop):
-    """An event loop that resolves host names in daemon threads.
-
-    The default thread pool rejects work once the main thread has ended, and under gevent it blocks
-    interpreter exit.
-    """
-
-    @override
-    async def getaddrinfo(self, *args: Any, **kwargs: Any) -> Any:
-        addresses: Promise[Any] = Promise()
-        done = asyncio.Event()
-        schedule = loop_scheduler()
-
-        def resolve() -> None:
-            try:
-                addresses.resolve(socket.getaddrinfo(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - raised in the waiting task
-                addresses.fail(error)
-            schedule(done.set)
-
-        start_daemon(resolve, "chronosdb-resolver")
-        await done.wait()
-        return addresses.wait()
-
-
 def run_event_loop(main: Coroutine[Any, Any, None]) -> None:
     """Run `main` on a private asyncio loop, in a thread that serves no other purpose."""
     if sniffio := sys.modules.get("sniffio"):
         # Tasks inherit their callers' context variables, which may name another async library.
         sniffio.thread_local.name = "asyncio"
-    with closing(_EventLoop()) as loop:
+    with closing(asyncio.SelectorEventLoop()) as loop:
         try:
             loop.run_until_complete(main)
         finally:

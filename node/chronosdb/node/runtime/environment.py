@@ -9,11 +9,11 @@ from __future__ import annotations
 import faulthandler
 import logging
 import random
-import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, Protocol, TypeVar, TypeVarTuple
 
@@ -21,6 +21,8 @@ import trio
 from typing_extensions import override
 
 from chronosdb import wal
+from chronosdb.client.runtime.names import NODE_NAMES, Names
+from chronosdb.client.runtime.race import Race
 from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.clock import Clock, system_clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
@@ -36,8 +38,9 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-#: The threads that `resolve` may use.
-_LOOKUPS_MAX: Final = 64
+#: How long an answer of `resolve` stands in for a slow lookup. Unlike a peer, a user's host may not
+#: prove who it is, so an old address must not be used for long.
+_ANSWER_KEEP_S: Final = 120.0
 
 Listeners = Sequence[trio.abc.Listener[Stream]]
 
@@ -133,9 +136,8 @@ class TcpNetwork(Network):
     """The network implementation that uses real TCP sockets."""
 
     def __init__(self) -> None:
-        #: `resolve` has a thread limit of its own. If it shared trio's, stalled lookups of users'
-        #: hosts could keep the node from resolving its peers.
-        self._lookups = trio.CapacityLimiter(_LOOKUPS_MAX)
+        #: Apart from the nodes' names, so that stalled lookups of users' hosts cannot hold those up.
+        self._names = Names(_ANSWER_KEEP_S)
 
     @override
     async def listen(self, host: str, port: int) -> Listeners:
@@ -143,17 +145,30 @@ class TcpNetwork(Network):
 
     @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        try:
-            return TcpStream(await trio.open_tcp_stream(host, port))
-        except (UnicodeError, OverflowError) as error:
-            # Raised before connecting, for a malformed host ("n4..lan") or port (10**20).
-            raise OSError(f"cannot connect to host {host!r}, port {port}: {error}") from error
+        return await open_first(_open_tcp, await NODE_NAMES.look_up(host).addresses(), port)
 
     @override
     async def resolve(self, host: str) -> list[str]:
-        lookup = partial(socket.getaddrinfo, host.encode(), None, type=socket.SOCK_STREAM)
-        found = await trio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=self._lookups)
-        return list(dict.fromkeys(str(address[0]) for *_, address in found))
+        return await self._names.look_up(host).addresses()
+
+
+async def open_first(
+    open_stream: Callable[[str, int], Awaitable[trio.abc.HalfCloseableStream]],
+    addresses: Sequence[str],
+    port: int,
+) -> trio.abc.HalfCloseableStream:
+    """Connect to the first of a host's IP addresses that answers, or raise OSError."""
+    race: Race[trio.abc.HalfCloseableStream, OSError] = Race(
+        OSError, trio.aclose_forcefully, itemgetter(-1)
+    )
+    return await race.staggered([partial(open_stream, address, port) for address in addresses])
+
+
+async def _open_tcp(address: str, port: int) -> TcpStream:
+    try:
+        return TcpStream(await trio.open_tcp_stream(address, port))
+    except OverflowError as error:
+        raise OSError(f"cannot connect to host {address!r}, port {port}: {error}") from error
 
 
 # `wal` imports OsDisk and LevelKV on first use, which must not happen when this module is imported.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -15,14 +14,12 @@ from chronosdb.node.api.webhooks.destinations import Destinations
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.webhooks.link import BROKEN, Link, NoResponse, NotSent
 from chronosdb.node.frontends.webhooks.request import Headers
-from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.environment import Network, open_first
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.tls.streams import TlsStream
 from chronosdb.wire.errors import InvalidArgument, TlsError
 
 _CONNECT_S: Final = 10.0
-#: The time for one of a host's addresses, if there is another to try.
-_ADDRESS_S: Final = 3.0
 PROXY_LOGIN_REQUIRED: Final = 407
 #: What OpenSSL's reasons mean for an endpoint.
 _TLS_HINTS: Final = {
@@ -54,9 +51,10 @@ class Dialer:
         """Connect and verify the certificate, or raise NotSent. Lookups take `resolving`."""
         steps = [f"cannot resolve {(self.destinations.proxy or origin).host}"]
         try:
-            with trio.fail_at(min(deadline_s, trio.current_time() + _CONNECT_S)):
+            with trio.fail_at(deadline_s) as limit:
                 async with resolving:
                     addresses = await self.destinations.addresses(origin)
+                limit.deadline = min(deadline_s, trio.current_time() + _CONNECT_S)
                 return await self._open(origin, addresses, steps.append)
         except InvalidArgument as error:
             raise NotSent(error.message) from None
@@ -76,7 +74,7 @@ class Dialer:
         """Connect, and tell `begin` what a failure of each step is called."""
         proxy = self.destinations.proxy
         begin(f"cannot connect to {f'the proxy {proxy}' if proxy else origin}")
-        transport = await self._connect(addresses, (proxy or origin).port)
+        transport = await open_first(self.network.open_stream, addresses, (proxy or origin).port)
         try:
             if isinstance(transport, Stream) and transport.uses_reserved_descriptor():
                 raise NotSent("the node has too many open files; raise its limit")  # noqa: TRY301
@@ -94,12 +92,6 @@ class Dialer:
             await trio.aclose_forcefully(transport)
             raise
         return Link(stream)
-
-    async def _connect(self, addresses: list[str], port: int) -> trio.abc.HalfCloseableStream:
-        for address in addresses[:-1]:
-            with trio.move_on_after(_ADDRESS_S), suppress(OSError):
-                return await self.network.open_stream(address, port)
-        return await self.network.open_stream(addresses[-1], port)
 
     async def _tunnel(self, link: Link, origin: Origin) -> None:
         status = await link.tunnel(origin.host_and_port.encode(), self.proxy_headers)

@@ -1,0 +1,102 @@
+"""Concurrent attempts to open a connection, of which the first to succeed counts."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Generic, TypeAlias, TypeVar
+
+import anyio
+
+T = TypeVar("T")
+E = TypeVar("E", bound=Exception)
+
+#: The head start of each IP address of a name over the next, as in Happy Eyeballs.
+_STAGGER_S: Final = 0.25
+#: The head start of the preferred way over its fallback.
+HEAD_START_S: Final = 0.5
+
+Attempt: TypeAlias = Callable[[], Awaitable[T]]
+#: Begins an attempt, and returns an event that is set if it fails.
+_Start: TypeAlias = Callable[[Attempt[T]], anyio.Event]
+
+
+class Race(Generic[T, E]):
+    """One race between attempts that fail with `kind`.
+
+    `discard` closes a connection that came second. If all attempts fail, `explain` gets their errors
+    in the order of their starts, and returns the one to raise.
+    """
+
+    def __init__(
+        self,
+        kind: type[E],
+        discard: Callable[[T], Awaitable[None]],
+        explain: Callable[[list[E]], E],
+    ) -> None:
+        self._kind = kind
+        self._discard = discard
+        self._explain = explain
+        self._failures: dict[anyio.Event, E | None] = {}
+
+    async def staggered(self, attempts: Sequence[Attempt[T]]) -> T:
+        """Begin each attempt when the one before has failed or is slow."""
+
+        async def plan(start: _Start[T]) -> None:
+            for attempt in attempts:
+                with anyio.move_on_after(_STAGGER_S):
+                    await start(attempt).wait()
+            for failed in self._failures:
+                await failed.wait()
+
+        return await (attempts[0]() if len(attempts) == 1 else self._run(plan))
+
+    async def with_fallback(self, first: Attempt[T], fallback: Attempt[T], *, repeats: bool) -> T:
+        """Begin `fallback` when `first` has failed or is slow.
+
+        With `repeats`, begin it again and again for as long as one of these two attempts hangs.
+        """
+
+        async def plan(start: _Start[T]) -> None:
+            first_failed = start(first)
+            with anyio.move_on_after(HEAD_START_S):
+                await first_failed.wait()
+            for failed in (first_failed, start(fallback)):
+                while not failed.is_set():
+                    with anyio.move_on_after(HEAD_START_S if repeats else None):
+                        await failed.wait()
+                    if not failed.is_set():
+                        start(fallback)
+
+        return await self._run(plan)
+
+    async def _run(self, plan: Callable[[_Start[T]], Awaitable[None]]) -> T:
+        """Run the attempts that `plan` begins, until one succeeds or `plan` returns."""
+        opened: list[T] = []
+
+        async def run(attempt: Attempt[T], failed: anyio.Event) -> None:
+            try:
+                opened.append(await attempt())
+            except self._kind as error:
+                self._failures[failed] = error
+                failed.set()
+            else:
+                tasks.cancel_scope.cancel()
+
+        def start(attempt: Attempt[T]) -> anyio.Event:
+            failed = anyio.Event()
+            self._failures[failed] = None
+            tasks.start_soon(run, attempt, failed)
+            return failed
+
+        try:
+            async with anyio.create_task_group() as tasks:
+                await plan(start)
+                tasks.cancel_scope.cancel()
+            if opened:
+                return opened.pop(0)
+            raise self._explain([error for error in self._failures.values() if error is not None])
+        finally:
+            self._failures.clear()  # Their tracebacks refer to this object.
+            with anyio.CancelScope(shield=True):
+                for surplus in opened:
+                    await self._discard(surplus)
