@@ -19,7 +19,8 @@ kind: Service
 metadata:
   name: chronosdb
 spec:
-  # Clients connect here first, and then to the pods that lead their partitions.
+  # Clients connect here first, and then to the pods that lead their partitions, or through
+  # this address if they cannot reach those.
   selector: {app.kubernetes.io/name: chronosdb}
   ports:
     - {name: client, port: 9000}

@@ -11,11 +11,12 @@ from chronosdb.client import ChronosError, Worker
 from chronosdb.node.configuration.config import Address
 from tests.growth.cycles import no_cycles
 from tests.support.http_api import Api
-from tests.support.in_cluster import unstarted_cluster
+from tests.support.in_cluster import cluster, unstarted_cluster
 from tests.support.in_process import broker
 from tests.support.kafka import LISTEN, PORT, RawKafka, produce_fields, record, record_batch
 from tests.support.kafka_member import Member
 from tests.support.kafka_producer import Producer
+from tests.support.one_address import through, visit_node
 from tests.support.pki import Pki
 from tests.support.secured import ADMIN_TOKEN, require_login, secured_broker, token_of
 from tests.support.webhooks import URL, hang, hooked
@@ -136,6 +137,26 @@ async def test_in_a_cluster(requests):
         await trio.sleep(2)
         async with nodes.library() as db:
             await check(nodes.any, db, requests)
+
+
+async def relayed(nodes):
+    """Relay a connection that is served, one that is refused, and one that breaks."""
+    async with through(nodes, "n1") as db:
+        await db.create_topic("t", 3)
+        for number in range(12):
+            await db.publish("t", b"", message_id=str(number))
+    with pytest.raises(ChronosError):
+        await visit_node(nodes["n1"], "n9")
+    client = await visit_node(nodes["n1"], "n2")
+    await client.stream.send_all(b"junk")
+    await client.stream.aclose()
+
+
+async def test_relayed_connections(clock):
+    async with cluster(clock) as nodes:
+        await relayed(nodes)
+        async with no_cycles():
+            await relayed(nodes)
 
 
 async def test_users(clock):

@@ -104,6 +104,9 @@ class Line(Stream):
             await self._hosts.passage(self._here, self._there)
             await self._stream.send_all(packet)
 
+    def remote_host(self) -> str:
+        return self._there
+
     async def wait_send_all_might_not_block(self) -> None:
         await self._hosts.passage(self._here, self._there)
 

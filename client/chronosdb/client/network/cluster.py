@@ -22,6 +22,7 @@ from chronosdb.client.network.leader_cache import LeaderCache, Partition
 from chronosdb.client.network.metadata_refresher import MetadataRefresher
 from chronosdb.client.network.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from chronosdb.client.network.retry import Retry
+from chronosdb.client.network.routes import UNREACHABLE
 from chronosdb.client.runtime.errors import not_sent
 from chronosdb.common.advice import FAILOVER_ADVICE, STALL_ADVICE
 from chronosdb.wire import messages as m
@@ -262,9 +263,10 @@ class Cluster:
         except ConnectionLost as error:
             if not (self.clustered and error.retryable):
                 raise
+            advice = "" if UNREACHABLE in error.details else f": {FAILOVER_ADVICE}"
             raise type(error)(
                 f"{error.message}; that node leads partition {partition.number} of topic"
-                f" {partition.topic!r}: {FAILOVER_ADVICE}",
+                f" {partition.topic!r}{advice}",
                 details=error.details,
             ) from error
 
@@ -277,6 +279,15 @@ class Cluster:
     def update_topic(self, reply: m.TopicReply) -> None:
         """Update the cached leaders and node addresses from a topic description."""
         self._refresher.update(reply)
+
+    def unreachable(self, topics: Iterable[str]) -> tuple[tuple[str, int], ...]:
+        """List the partitions of `topics` to whose leaders connecting fails. Safe in any thread."""
+        return tuple(
+            (topic, number)
+            for topic in sorted(set(topics))
+            for number, address in enumerate(self.leaders.peek(topic))
+            if self._nodes.is_failing(address)
+        )
 
     def note_leader(self, partition: Partition, connection: Connection) -> None:
         """Refresh the cache in the background unless it knows the node `connection` as leader.

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import anyio
 
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.connection_log import ConnectionLog
-from chronosdb.client.network.dialer import Dialer
+from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
 from chronosdb.client.network.retry import Redial, Retry
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.errors import AuthError, ChronosError
 
 
 class DefaultConnection:
@@ -54,7 +55,7 @@ class DefaultConnection:
                 if connection.welcome.address and connection.dialled is not None:
                     self._dialer.known_addresses.failed(connection.dialled)
                 await anyio.sleep(self._redial.after_loss_s(anyio.current_time() - started_s))
-                connection = await self._reconnect()
+                connection = await self._reconnect(connection)
         except BaseException:
             self._ended = True
             self._change(None, client_closed())
@@ -78,11 +79,11 @@ class DefaultConnection:
         assert self._failure is not None, "disconnected without a recorded failure"
         raise to_error(self._failure)
 
-    async def _reconnect(self) -> Connection | None:
+    async def _reconnect(self, lost: Connection) -> Connection | None:
         """Dial until a node accepts the client. Return None if all reject it permanently."""
         while True:
             try:
-                connection = await self._dialer.dial()
+                connection = await self._dial(lost)
             except ChronosError as error:
                 self._log.failed(error)
                 self._ended = not error.retryable
@@ -95,6 +96,21 @@ class DefaultConnection:
             if self._ended:
                 return None
             await anyio.sleep(self._redial.after_failure_s())
+
+    async def _dial(self, lost: Connection) -> Connection:
+        """Connect to any node.
+
+        An address that no node advertises, such as a load balancer's, may be the only one that
+        works. So it does not wait for its turn while the others time out.
+        """
+        if lost.dialled is None or lost.welcome.address in {"", str(lost.dialled)}:
+            return await self._dialer.dial()
+        again = partial(self._dialer.dial_one, lost.dialled)
+        # The other addresses may never answer, so a rejection at this one is final.
+        race = new_race(
+            lambda errors: errors[-1] if isinstance(errors[-1], AuthError) else errors[0]
+        )
+        return await race.with_fallback(self._dialer.dial, again, HEAD_START_S, repeats=True)
 
     def _change(self, connection: Connection | None, failure: ChronosError | None) -> None:
         self.current = connection

@@ -31,6 +31,8 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 DIAL_S: Final = 5.0
 #: After waiting this long for a lookup, the other addresses get their turn.
 _LOOKUP_TURN_S: Final = 1.0
+#: How long the preferred way to a node is tried alone.
+HEAD_START_S: Final = 0.5
 #: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
 

@@ -12,7 +12,7 @@ class KnownAddresses:
     """Node addresses in the order in which to try them."""
 
     def __init__(self, given: Sequence[Address]) -> None:
-        self._given = tuple(given)
+        self.given = tuple(given)
         self._discovered: tuple[Address, ...] = ()
         #: Invariant: holds each configured or discovered address once, recent failures last.
         self._order = list(dict.fromkeys(given))
@@ -27,7 +27,7 @@ class KnownAddresses:
         if not discovered or discovered == self._discovered:
             return
         self._discovered = discovered[:MAX_ADDRESSES]
-        wanted = dict.fromkeys((*self._given, *self._discovered))
+        wanted = dict.fromkeys((*self.given, *self._discovered))
         kept = [address for address in self._order if address in wanted]
         self._order = list(dict.fromkeys((*kept, *wanted)))
 

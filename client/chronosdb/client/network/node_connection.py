@@ -50,6 +50,11 @@ class NodeConnection:
         return self._current
 
     @property
+    def is_failing(self) -> bool:
+        """Whether the connection has failed, and has not been opened since."""
+        return self._current is None and self._failure is not None
+
+    @property
     def idle(self) -> bool:
         """Whether the connection has been unused for IDLE_S seconds and can be closed."""
         if self._current is not None and self._current.busy:

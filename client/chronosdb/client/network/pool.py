@@ -17,9 +17,9 @@ from anyio.abc import TaskGroup
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.default_connection import DefaultConnection
 from chronosdb.client.network.dialer import Dialer
-from chronosdb.client.network.known_addresses import address_of
 from chronosdb.client.network.node_connection import IDLE_S, NodeConnection
 from chronosdb.client.network.retry import Retry
+from chronosdb.client.network.routes import Routes
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Overloaded
@@ -42,6 +42,7 @@ class ConnectionPool:
         self, dialer: Dialer, retry: Retry, connection: Connection, tasks: TaskGroup
     ) -> None:
         self._dialer = dialer
+        self._routes = Routes(dialer, self.open)
         self._retry = retry
         self._tasks = tasks
         #: Fires when a connection opens or fails.
@@ -95,6 +96,13 @@ class ConnectionPool:
         """Return the addresses of nodes without an open connection."""
         connected = {connection.welcome.address for connection in self.open()}
         return [address for address in self._known if address not in connected]
+
+    def is_failing(self, address: str) -> bool:
+        """Tell whether the connection to a node has failed, and is still down."""
+        if not address:
+            return self._default.current is None and not self.clustered
+        entry = self._by_address.get(address)
+        return entry is not None and entry.is_failing
 
     async def any(self) -> Connection:
         """Return a connection to any node, waiting for a reconnect attempt if none is open.
@@ -170,16 +178,7 @@ class ConnectionPool:
         return entry
 
     async def _dial(self, text: str) -> Connection:
-        """Connect to the node at an advertised address, and check that it is of this cluster."""
-        address = address_of(text)
-        if address is None:
-            raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
-        connection = await self._dialer.dial_one(address)
-        found = connection.welcome.cluster_id
-        if found != self._cluster_id:
-            error = ConnectionLost(f"the node at {text} belongs to another cluster, {found}")
-            await connection.discard(error)
-            raise error
+        connection = await self._routes.dial(text, self._cluster_id)
         self._on_connect(connection)
         return connection
 

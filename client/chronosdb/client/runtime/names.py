@@ -59,7 +59,7 @@ class Lookup:
             self.known = resolve_host(host)
         except Exception as error:  # noqa: BLE001 - raised in the waiting tasks
             if not isinstance(error, OSError):
-                self.end(f"cannot look up {host!r}: {error}")
+                self.end(f"cannot connect to host {host!r}: {error}")
                 return
             if error.errno in UNKNOWN_NAME:
                 self.known = []  # Its addresses may belong to somebody else by now.

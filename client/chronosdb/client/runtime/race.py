@@ -12,8 +12,7 @@ E = TypeVar("E", bound=Exception)
 
 #: The head start of each IP address of a name over the next, as in Happy Eyeballs.
 _STAGGER_S: Final = 0.25
-#: The head start of the preferred way over its fallback.
-HEAD_START_S: Final = 0.5
+_REPEAT_S: Final = 0.5
 
 Attempt: TypeAlias = Callable[[], Awaitable[T]]
 #: Begins an attempt, and returns an event that is set if it fails.
@@ -50,19 +49,21 @@ class Race(Generic[T, E]):
 
         return await (attempts[0]() if len(attempts) == 1 else self._run(plan))
 
-    async def with_fallback(self, first: Attempt[T], fallback: Attempt[T], *, repeats: bool) -> T:
-        """Begin `fallback` when `first` has failed or is slow.
+    async def with_fallback(
+        self, first: Attempt[T], fallback: Attempt[T], head_start_s: float, *, repeats: bool
+    ) -> T:
+        """Begin `fallback` when `first` has failed or has used its head start.
 
         With `repeats`, begin it again and again for as long as one of these two attempts hangs.
         """
 
         async def plan(start: _Start[T]) -> None:
             first_failed = start(first)
-            with anyio.move_on_after(HEAD_START_S):
+            with anyio.move_on_after(head_start_s):
                 await first_failed.wait()
             for failed in (first_failed, start(fallback)):
                 while not failed.is_set():
-                    with anyio.move_on_after(HEAD_START_S if repeats else None):
+                    with anyio.move_on_after(_REPEAT_S if repeats else None):
                         await failed.wait()
                     if not failed.is_set():
                         start(fallback)

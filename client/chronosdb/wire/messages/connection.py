@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
-from chronosdb.wire.limits import MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS
+from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS
 from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, Request
 
 
@@ -18,6 +18,9 @@ class Hello(Message, frozen=True, array_like=True, tag=1):
     version: Annotated[int, Meta(ge=0, lt=2**16)]
     client: Annotated[str, Meta(max_length=MAX_CLIENT_NAME_CHARS)]
     token: Annotated[str, Meta(max_length=MAX_TOKEN_CHARS)] | None = None
+    #: The id or advertised address of the node that is to serve the connection; empty for the one
+    #: that was dialled.
+    node: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)] = ""
 
     def __repr__(self) -> str:
         """Omit the token, so that it cannot reach a log or traceback."""
@@ -45,6 +48,8 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     #: A client whose clock differs from the node's by more than this should count relative times
     #: from the node's clock. 0 if unknown.
     max_clock_skew_ms: int = 0
+    #: The node that relays this connection, or empty. None from a node that ignores `Hello.node`.
+    relayed_by: str | None = None
 
 
 class Pong(Answer, frozen=True, array_like=True, tag=4):

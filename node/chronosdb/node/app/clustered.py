@@ -209,6 +209,10 @@ class ClusterMode:
     def is_standalone(self) -> bool:
         return self._cluster.of_workers
 
+    @property
+    def peers(self) -> Peers:
+        return self._cluster.peers
+
     def administration(self) -> Administration:
         of_workers = self._cluster.of_workers
         overview = Overview(

@@ -14,6 +14,7 @@ from chronosdb.node.groups.owners import Owners
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.peers import Peers
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
 
@@ -42,6 +43,11 @@ class NodeMode(Protocol):
     @property
     def fanout(self) -> Fanout:
         """The component that sends requests to all nodes, including this one."""
+        ...
+
+    @property
+    def peers(self) -> Peers | None:
+        """The connections to the other nodes; None if there can be none."""
         ...
 
     @property

@@ -26,6 +26,7 @@ from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.app.kafka import KafkaListener
 from chronosdb.node.app.mode import NodeMode
+from chronosdb.node.app.relaying import Relaying
 from chronosdb.node.app.standalone import StandaloneMode
 from chronosdb.node.app.webhooks import WebhookSupport
 from chronosdb.node.backup.exporter import Exporter
@@ -52,6 +53,7 @@ from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.lazy import LazyApplication
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions, Turns
+from chronosdb.node.frontends.native.relay import Relay
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
@@ -162,6 +164,7 @@ class Node:
         self.mode: NodeMode | None = None
         #: The client operations; None until startup has built them.
         self.service: Service | None = None
+        self.relay: Relay | None = None
         #: Whether startup has finished, so that a stop must be graceful.
         self._serving = False
 
@@ -260,7 +263,7 @@ class Node:
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
         server = self._server(
-            identity, address if mode.fanout.has_peers else "", Turns(opener.loop.senders)
+            identity, mode, address if mode.fanout.has_peers else "", Turns(opener.loop.senders)
         )
         load = LoopLoad(opener.loop.senders, opener.loop.lateness)
         backend = self._backend(identity, mode, broker, server, load)
@@ -415,6 +418,7 @@ class Node:
                 *self._kafka.metrics(),
                 *budget_metrics(self._input, self.output),
                 *(self.service.metrics() if self.service else ()),
+                *([self.relay.metric()] if self.relay else ()),
                 *load.metrics(),
                 *clock_metrics(self._env.clock),
                 *log_output.metrics(),
@@ -513,7 +517,7 @@ class Node:
             input=self._input,
         )
 
-    def _server(self, identity: Identity, address: str, turns: Turns) -> Server:
+    def _server(self, identity: Identity, mode: NodeMode, address: str, turns: Turns) -> Server:
         """Build the server that accepts client connections.
 
         `address` is the address advertised to clients. It is empty on a standalone node.
@@ -524,6 +528,8 @@ class Node:
             config.handshake_timeout_ms / 1000,
             config.idle_timeout_ms / 1000,
         )
+        relaying = Relaying(mode, is_on=config.relay_clients)
+        relay = self.relay = Relay(relaying.open_tunnel, self._input, self.output)
 
         def welcome() -> m.Welcome:
             return m.Welcome(
@@ -534,15 +540,17 @@ class Node:
                 MAX_FRAME_BYTES,
                 address,
                 self._env.supported_level,
-                self.mode.metadata.view.instance if self.mode else 0,
+                mode.metadata.view.instance,
                 config.max_clock_skew_ms,
             )
 
         def connect(stream: Stream) -> Connection:
             assert self.service is not None
-            return Connection(stream, self.service, welcome, options, turns)
+            return Connection(stream, self.service, welcome, options, turns, relay=relay)
 
-        return Server(connect, config.max_connections)
+        server = Server(connect, config.max_connections)
+        relaying.accept(server.serve_relayed)
+        return server
 
 
 def _install_hooks(

@@ -60,6 +60,10 @@ class StandaloneMode:
         self._finalizer = Finalizer(env, config, self.metadata)
         start_journal(guard.keeper, opener, self._finalizer)
 
+    @property
+    def peers(self) -> None:
+        return None
+
     def administration(self) -> Administration:
         overview = Overview(
             self.cluster_id,

@@ -415,6 +415,12 @@ class Config:
         low="1",
         high="1000000",
     )
+    relay_clients: bool = setting(
+        "true",
+        BOOLEAN,
+        "Relay a client's connection to a node that the client cannot dial, and serve the clients "
+        "that other nodes relay.",
+    )
     max_inflight_bytes: int = setting(
         "64MiB",
         SIZE,

@@ -34,6 +34,9 @@ class Channel(IntEnum):
     PING = 0
     RAFT = 1
     CALLS = 2
+    #: Only in a tunnel: a description of the relayed client, and the bytes of its connection.
+    CLIENT = 3
+    RELAYED = 4
 
 
 def framed(body: bytes) -> bytes:
@@ -85,7 +88,7 @@ class Sealer:
         self._keyed = blake2b(key=key, digest_size=_MAC_BYTES)
         self._count = 0
 
-    def seal(self, channel: int, body: bytes) -> bytes:
+    def seal(self, channel: int, body: bytes | memoryview) -> bytes:
         """Encode the next frame, including its length prefix and MAC."""
         content = channel.to_bytes(_CHANNEL_BYTES, "big") + body
         length = len(content) + _MAC_BYTES

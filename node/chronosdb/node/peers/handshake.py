@@ -31,6 +31,8 @@ from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wire.unreadable import UNREADABLE
 
 PROTOCOL: Final = "chronosdb-peer/1"
+#: Opens a tunnel. An older node refuses it, and so does not take it for the peer's new connection.
+TUNNEL_PROTOCOL: Final = "chronosdb-relay/1"
 NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
 #: Keeps a refusal within one handshake frame, even with multibyte characters.
@@ -179,13 +181,14 @@ class OutboundHandshake:
         expected: str = "",
         *,
         secret: bytes | None = None,
+        protocol: str = PROTOCOL,
     ) -> None:
         """Prepare a handshake with one of `me.secrets`, by default the current one."""
         self._secret = me.secret if secret is None else secret
         self._receiver = receiver
         self._validator = validator
         hello = Hello(
-            PROTOCOL,
+            protocol,
             me.cluster_id,
             me.node_id,
             receiver,
@@ -257,6 +260,7 @@ class InboundHandshake:
         self._level = 0
         #: The dialler's claimed node id; authenticated once `conclude` returns.
         self.peer = ""
+        self.is_tunnel = False
 
     def challenge(self, frame: bytes) -> bytes:
         """Process the Hello and return the challenge to send.
@@ -272,6 +276,7 @@ class InboundHandshake:
         if found is not None:
             raise _rejection(*found)
         self.peer = hello.sender
+        self.is_tunnel = hello.protocol == TUNNEL_PROTOCOL
         self._directory_id = hello.directory_id
         self._level = hello.level
         answer = msgspec.msgpack.encode(
@@ -316,7 +321,7 @@ class InboundHandshake:
 
     def _hello_problem(self, hello: Hello) -> tuple[Refusal, str] | None:
         me = self._me
-        if hello.protocol != PROTOCOL:
+        if hello.protocol not in {PROTOCOL, TUNNEL_PROTOCOL}:
             return Refusal.PROTOCOL, f"expected protocol {PROTOCOL}, got {hello.protocol}"
         if hello.cluster_id != me.cluster_id and not (self._is_alone and self._claimant):
             return Refusal.CLUSTER, f"this is cluster {me.cluster_id}, not {hello.cluster_id}"

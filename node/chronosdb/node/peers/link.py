@@ -16,6 +16,8 @@ import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
 from chronosdb.node.peers.handshake import (
+    PROTOCOL,
+    TUNNEL_PROTOCOL,
     Keys,
     LocalNode,
     OutboundHandshake,
@@ -25,10 +27,13 @@ from chronosdb.node.peers.handshake import (
 from chronosdb.node.peers.membership import PeerList
 from chronosdb.node.peers.outbox import SendQueue
 from chronosdb.node.peers.streams import nonce, read_frame
+from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.wire.errors import Conflict, ConnectionLost
 
 logger = logging.getLogger(__name__)
 
@@ -43,6 +48,8 @@ _BACKOFF_MAX_S: Final = 1.0
 REDIAL_S: Final = 2 * _BACKOFF_MAX_S
 #: A connection that lasted this long resets the reconnect backoff.
 _STABLE_S: Final = 2.0
+#: The tunnels that are opened at once. A listener drops handshakes if it has too many, even links'.
+_OPENING_MAX: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +84,9 @@ class Link:
         #: None while disconnected; frames are then dropped.
         self._outbox: SendQueue | None = None
         self._problem = ""
+        #: The secret that the peer accepted last.
+        self._secret = context.me.secret
+        self._opening = trio.Semaphore(_OPENING_MAX)
 
     @property
     def is_up(self) -> bool:
@@ -106,6 +116,36 @@ class Link:
             if trio.current_time() - began_s > _STABLE_S:
                 backoff.reset()
             await trio.sleep(backoff.next_s() * (0.5 + self._context.random() / 2))
+
+    async def open_tunnel(self) -> Tunnel:
+        """Open a further connection to the peer, for one relayed client.
+
+        Raises:
+            Conflict: the peer is too old for that.
+            ConnectionLost: the attempt failed.
+        """
+        try:
+            with trio.fail_after(_DIAL_S):
+                async with self._opening:
+                    return await self._open_tunnel()
+        except (OSError, BadFrame, Refused, trio.TooSlowError, trio.BrokenResourceError) as error:
+            if isinstance(error, Refused) and error.refusal is Refusal.PROTOCOL:
+                raise Conflict(f"node {self._peer} is too old for relayed clients") from None
+            why = str(error) or "it did not answer"
+        raise ConnectionLost(
+            f"node {self._context.me.node_id} cannot connect to node {self._peer}: {why}"
+        )
+
+    async def _open_tunnel(self) -> Tunnel:
+        stream = await self._context.network.open_stream(*split_address(self._addresses[0]))
+        assert isinstance(stream, Stream)
+        reader = FrameReader()
+        try:
+            keys = await self._handshake(stream, reader, self._secret, TUNNEL_PROTOCOL)
+        except BaseException:
+            await trio.aclose_forcefully(stream)
+            raise
+        return Tunnel(self._peer, stream, reader, (keys.dialler, keys.acceptor), lambda: self.is_up)
 
     async def _connect(self) -> str:
         """Run one connection and return the reason why it ended.
@@ -147,9 +187,12 @@ class Link:
             return f"{self._addresses[0]} is not a ChronosDB peer port: {error}"
         except (trio.TooSlowError, trio.BrokenResourceError):
             return f"{self._addresses[0]} did not finish the handshake"
+        self._secret = secret
         return await self._serve(stream, reader, keys)
 
-    async def _handshake(self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes) -> Keys:
+    async def _handshake(
+        self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes, protocol: str = PROTOCOL
+    ) -> Keys:
         context = self._context
         expected = context.validator.directory_id(self._peer)
         handshake = OutboundHandshake(
@@ -159,6 +202,7 @@ class Link:
             nonce(context.random_bytes),
             expected,
             secret=secret,
+            protocol=protocol,
         )
         await stream.send_all(framed(handshake.hello))
         proof = handshake.prove(await read_frame(stream, reader))

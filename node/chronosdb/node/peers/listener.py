@@ -8,7 +8,7 @@ their channel's handler in order, and only from each peer's newest connection.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeAlias
@@ -28,6 +28,7 @@ from chronosdb.node.peers.handshake import (
     Rejection,
 )
 from chronosdb.node.peers.streams import nonce, read_frame
+from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 
@@ -76,6 +77,8 @@ class Listener:
         self._handshakes: dict[trio.CancelScope, None] = {}
         #: The newest connection of each peer. Invariant: only these deliver frames.
         self._current: dict[str, trio.CancelScope] = {}
+        #: Serves a relayed client. While it is None, tunnels are closed at once.
+        self.serve_tunnel: Callable[[Stream], Awaitable[None]] | None = None
 
     @property
     def connected(self) -> list[str]:
@@ -114,8 +117,14 @@ class Listener:
             context.on_displaced(displaced)
         except Refused as refused:
             logger.warning("refused peer %s: %s", handshake.peer or "unknown", refused)
-        if keys is not None:
+        if keys is None:
+            return
+        if not handshake.is_tunnel:
             await self._serve(handshake.peer, stream, reader, keys)
+        elif self.serve_tunnel is not None:
+            await self.serve_tunnel(
+                Tunnel(handshake.peer, stream, reader, (keys.acceptor, keys.dialler))
+            )
 
     @contextmanager
     def _handshake_slot(self) -> Iterator[None]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
@@ -13,6 +13,7 @@ from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
 from chronosdb.node.peers.membership import PeerInfo, PeerList
 from chronosdb.node.runtime.environment import Listeners, Network
 from chronosdb.node.runtime.random_source import RandomSource
+from chronosdb.node.runtime.streams import RelayStream, Stream
 
 
 class RemovedFromCluster(Exception):
@@ -122,6 +123,14 @@ class Peers:
     def send(self, peer: str, channel: int, body: bytes) -> bool:
         """Queue a frame without blocking; return False if it is dropped."""
         return peer in self._links and self._links[peer][0].send(channel, body)
+
+    async def open_tunnel(self, peer: str) -> RelayStream:
+        """Open a connection for one relayed client to a peer that is up; see `Link.open_tunnel`."""
+        return await self._links[peer][0].open_tunnel()
+
+    def serve_tunnels(self, serve: Callable[[Stream], Awaitable[None]]) -> None:
+        """Register the function that serves the clients which peers relay to this node."""
+        self._listener.serve_tunnel = serve
 
     async def run(
         self, listeners: Listeners, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED

@@ -10,7 +10,9 @@ from __future__ import annotations
 import ipaddress
 import socket
 import struct
+from abc import abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from operator import call
 from typing import TypeAlias, final
 
@@ -78,6 +80,25 @@ class Stream(trio.abc.HalfCloseableStream):
         """Return the name in the client's verified TLS certificate, once data has been read."""
         return None
 
+    def relayed_by(self) -> str:
+        """Return the node that relays this client's connection, or "" if it is direct."""
+        return ""
+
+    def discard_unsent_on_close(self) -> None:
+        """Make `aclose` drop the data that the other side has not received."""
+
+
+class RelayStream(Stream):
+    """A connection to another node, which serves it as a client's."""
+
+    @abstractmethod
+    async def describe(self, client: Stream) -> None:
+        """Tell that node who the client is and whether its host answers, unless a write waits."""
+
+    @abstractmethod
+    def is_linked(self) -> bool:
+        """Return whether that node still answers this node's pings."""
+
 
 @final
 class TcpStream(Stream):
@@ -120,6 +141,11 @@ class TcpStream(Stream):
             return str(self._socket.getpeername()[0])
         except OSError:
             return ""
+
+    @override
+    def discard_unsent_on_close(self) -> None:
+        with suppress(OSError):  # It is closed already.
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     @override
     def host_answers(self) -> bool | None:

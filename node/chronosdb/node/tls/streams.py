@@ -55,6 +55,11 @@ class TlsStream(Stream):
         return self._session.certificate_name()
 
     @override
+    def discard_unsent_on_close(self) -> None:
+        if isinstance(self._transport, Stream):
+            self._transport.discard_unsent_on_close()
+
+    @override
     def has_input(self) -> bool:
         transport = self._transport
         return self._session.has_input or (isinstance(transport, Stream) and transport.has_input())
@@ -110,7 +115,7 @@ class TlsStream(Stream):
 
     @override
     async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
-        assert isinstance(self._transport, Stream), "only accepted connections support this"
+        assert isinstance(self._transport, Stream), "the transport must support this too"
         session = self._session
         wants_more = True
 

@@ -21,6 +21,7 @@ from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.frontends.native.relay import Relay
 from chronosdb.node.frontends.native.requests import Requests
 from chronosdb.node.runtime.agenda import Agenda, WakeQueue
 from chronosdb.node.runtime.signal import Signal
@@ -89,6 +90,8 @@ class Connection:
         welcome: Callable[[], m.Welcome],
         options: ConnectionOptions,
         turns: Turns,
+        *,
+        relay: Relay,
     ) -> None:
         self._stream = stream
         self._options = options
@@ -105,7 +108,9 @@ class Connection:
             welcome,
             Sink(self._send, self._outbox.has_capacity, self._spawn, self._review_silence),
             stream,
+            partial(self._relay, relay),
         )
+        self._is_relayed = False
         self._nursery: trio.Nursery | None = None
         #: Set after each write, when paused reading may be able to resume.
         self._progress = Signal()
@@ -258,7 +263,7 @@ class Connection:
 
         This is a separate task because a deadline on each read would cost more than most requests.
         """
-        while True:
+        while not self._is_relayed:
             limits = self._requests.session.stall_limits()
             check_at_s = self._check_idle() if limits is None else self._check_stalled(*limits)
             if check_at_s is None:
@@ -367,6 +372,18 @@ class Connection:
         if work is not None:
             await self._slow.acquire()
             self._spawn(partial(self._run_work, work, is_bulk=is_bulk))
+
+    async def _relay(self, relay: Relay, hello: m.Hello) -> None:
+        """Leave the stream to another node for good. From then on, `close` just disconnects."""
+
+        def hand_over() -> None:
+            self._is_relayed = True
+            self._outbox.mute()
+
+        if self._protocol.cut:
+            raise ProtocolError("a client that names a node must wait for Welcome")
+        await relay.run(self._stream, hello, hand_over)
+        self._scope.cancel()
 
     async def _run_work(self, work: Work, *, is_bulk: bool) -> None:
         """Run the slow part of a request. A bulk response first waits for the output budget."""

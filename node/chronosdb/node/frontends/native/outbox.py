@@ -111,6 +111,10 @@ class Outbox:
         self.closing = True
         self._filled.set()
 
+    def mute(self) -> None:
+        """Take no more frames, but let an idle writer task wait until `close`."""
+        self.closing = True
+
     async def pump(self, on_sent: Callable[[], None]) -> None:
         """Write queued frames until the queue is closed and empty, calling `on_sent` after some."""
         try:

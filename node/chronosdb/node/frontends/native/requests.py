@@ -51,13 +51,19 @@ class Requests:
     """The request handler of one connection."""
 
     def __init__(
-        self, service: Service, welcome: Callable[[], m.Welcome], sink: Sink, stream: Stream
+        self,
+        service: Service,
+        welcome: Callable[[], m.Welcome],
+        sink: Sink,
+        stream: Stream,
+        relay: Callable[[m.Hello], Awaitable[None]],
     ) -> None:
         #: Replaced by the client's own session during the handshake.
         self.session = service.session(ANONYMOUS)
         self._login = partial(service.login, sink=sink, prevalidated=True)
         self._stream = stream
         self._welcome = welcome
+        self._relay = relay
         self._send = sink.send
         self._client_name = ""
         #: Topics whose leader changes are announced to the client.
@@ -203,7 +209,7 @@ class Requests:
                         f" {PROTOCOL_VERSION}"
                     )
                 self._client_name = message.client
-                await self._authenticate(message.token)
+                await self._greet(message)
 
     def _report_leases(self, message: m.HeldLeases) -> None:
         try:
@@ -212,17 +218,21 @@ class Requests:
             # There is no response, and the member would get no events. It subscribes again instead.
             self._send(m.Closing(error.message[:MAX_REASON_CHARS]))
 
-    async def _authenticate(self, token: str | None) -> None:
+    async def _greet(self, hello: m.Hello) -> None:
+        """Authenticate the client, and then welcome it or relay it to the node that it wants."""
         credentials = Credentials(
-            token, self._stream.certificate_name(), self._stream.remote_host()
+            hello.token, self._stream.certificate_name(), self._stream.remote_host()
         )
         try:
             self.session = await self._login(credentials)
+            welcome = self._welcome()
+            if hello.node in {"", welcome.node_id, welcome.address}:
+                self._send(replace(welcome, relayed_by=self._stream.relayed_by()))
+            else:
+                await self._relay(hello)
         except ChronosError as error:
             self._send(_failed(0, error))
-            self._send(m.Closing(error.message))
-        else:
-            self._send(self._welcome())
+            self._send(m.Closing(error.message[:MAX_REASON_CHARS]))
 
     async def _start(self, number: int, message: m.Message) -> Work | None:
         work: Work | None = None

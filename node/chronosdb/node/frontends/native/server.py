@@ -15,7 +15,7 @@ from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import TlsError
+from chronosdb.wire.errors import Conflict, TlsError
 
 logger = logging.getLogger(__name__)
 
@@ -38,6 +38,8 @@ class Server:
         #: An ordered set, so that broadcasts are deterministic.
         self._connections: dict[Connection, None] = {}
         self._accepting = trio.CancelScope()
+        #: Runs the connections; None unless new ones are accepted.
+        self._nursery: trio.Nursery | None = None
 
     def traffic(self) -> Traffic:
         """Return the number of connections and their in-flight publish bytes."""
@@ -52,8 +54,32 @@ class Server:
     async def run(self, listeners: Listeners) -> None:
         """Accept connections until `stop`, and return when the last connection has closed."""
         async with trio.open_nursery() as nursery:
-            with self._accepting:
-                await trio.serve_listeners(self._serve, list(listeners), handler_nursery=nursery)
+            self._nursery = nursery
+            try:
+                with self._accepting:
+                    await trio.serve_listeners(
+                        self._serve, list(listeners), handler_nursery=nursery
+                    )
+            finally:
+                self._nursery = None
+
+    async def serve_relayed(self, stream: Stream, refusal: str) -> None:
+        """Serve a client that another node relays like any other, unless there is a `refusal`."""
+        ended = trio.Event()
+
+        async def serve() -> None:
+            try:
+                await self._serve(stream)
+            finally:
+                ended.set()
+
+        if refusal:
+            await _dismiss(stream, m.Failed(0, Conflict.code, refusal, False, {}))
+        elif self._nursery is None:
+            await _dismiss(stream, m.Closing("it is starting or shutting down"))
+        else:
+            self._nursery.start_soon(serve)
+            await ended.wait()
 
     def refuse(self) -> None:
         """Stop accepting connections."""
@@ -87,7 +113,12 @@ class Server:
 
 async def _reject(stream: Stream, reason: str) -> None:
     logger.warning("refused a client connection: %s", reason)
-    with trio.move_on_after(1):
-        with suppress(trio.BrokenResourceError):
-            await stream.send_all(Session(Role.SERVER).send(m.Closing(reason)))
+    await _dismiss(stream, m.Closing(reason))
+
+
+async def _dismiss(stream: Stream, message: m.Message) -> None:
+    with trio.move_on_after(1), suppress(trio.BrokenResourceError):
+        if stream.relayed_by():
+            await stream.receive_some()  # The entry node copies nothing until it has sent Hello.
+        await stream.send_all(Session(Role.SERVER).send(message))
     await trio.aclose_forcefully(stream)

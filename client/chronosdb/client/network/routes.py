@@ -1,0 +1,133 @@
+"""The ways to a particular node: directly, or else relayed by a node that the client can reach."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from msgspec import structs
+
+from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
+from chronosdb.client.network.connection import Connection
+from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
+from chronosdb.client.network.known_addresses import address_of
+from chronosdb.client.runtime.log import log
+from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionLost, ProtocolError
+
+#: The detail of an error that holds the address of a node that runs, but is out of reach.
+UNREACHABLE: Final = "unreachable"
+#: The head start of the direct way once it has failed. A worker must be back within a node's
+#: `reconnect_grace` to keep its leases.
+_SHORT_HEAD_START_S: Final = 0.05
+_TOO_OLD: Final = "the node that this client reaches is too old to relay"
+
+
+class _TooOld(ConnectionLost):
+    """The entry node cannot relay, nor say whether the wanted node runs."""
+
+
+class Routes:
+    """Opens connections to the nodes at advertised addresses."""
+
+    def __init__(self, dialer: Dialer, connections: Callable[[], Iterable[Connection]]) -> None:
+        self._dialer = dialer
+        self._connections = connections
+        #: The address that last led to a node which could not be dialled; None if none has.
+        self._entry: Address | None = None
+        #: By advertised address, the relayed attempts since the last one that succeeded.
+        self._attempts: Counter[str] = Counter()
+        self._has_logged = False
+
+    async def dial(self, text: str, cluster_id: str) -> Connection:
+        """Connect to the node of this cluster that advertises `text`, or raise ChronosError."""
+        address = address_of(text)
+        if address is None:
+            raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
+        is_refused = False
+
+        async def direct() -> Connection:
+            nonlocal is_refused
+            try:
+                return await _checked(await self._dialer.dial_one(address), text, cluster_id)
+            except ChronosError as error:
+                is_refused = not isinstance(error, ConnectionLost | ProtocolError)
+                raise
+
+        async def relayed() -> Connection:
+            if is_refused:
+                raise ConnectionLost("")
+            return await self._relayed(text, cluster_id)
+
+        race = new_race(partial(self._explain, text))
+        has_failed = self._entry is not None
+        head_start_s = _SHORT_HEAD_START_S if has_failed else HEAD_START_S
+        connection = await race.with_fallback(direct, relayed, head_start_s, repeats=has_failed)
+        if connection.dialled != address:
+            self._entry = connection.dialled
+        if connection.welcome.relayed_by and not self._has_logged:
+            self._has_logged = True
+            log.warning(
+                "cannot reach %s directly, so such connections are relayed through %s",
+                text,
+                connection.dialled,
+            )
+        return connection
+
+    async def _relayed(self, text: str, cluster_id: str) -> Connection:
+        """Ask for the node at an address that is known to work. An empty error means none is."""
+        connections = list(self._connections())
+        able = (one.dialled for one in connections if one.welcome.relayed_by is not None)
+        earlier = (self._entry, *self._dialer.known_addresses.given) if self._entry else ()
+        entries = [entry for entry in dict.fromkeys((*able, *earlier)) if entry is not None]
+        if not entries:
+            raise _TooOld(_TOO_OLD) if connections else ConnectionLost("")
+        entry = entries[self._attempts[text] % len(entries)]
+        dialer = replace(self._dialer, hello=structs.replace(self._dialer.hello, node=text))
+        if len(self._attempts) > MAX_ADDRESSES:
+            self._attempts.clear()
+        self._attempts[text] += 1
+        connection = await dialer.dial_one(entry)
+        if connection.welcome.relayed_by is None and connection.welcome.address != text:
+            await connection.discard(_TooOld(_TOO_OLD))
+            raise connection.loss()
+        await _checked(connection, text, cluster_id)
+        del self._attempts[text]
+        return connection
+
+    def _explain(self, text: str, errors: list[ChronosError]) -> ChronosError:
+        """Combine the errors of the direct attempt and of the last relayed one."""
+        direct, *_, relayed = errors
+        if not relayed.message or not direct.retryable:
+            return direct
+        if isinstance(relayed, AuthError) and self._entry is not None:
+            return relayed
+        remedy = f"make {text} reachable from here, or change that node's setting advertise"
+        details = direct.details
+        if isinstance(relayed, _TooOld):
+            why = f"{relayed.message}, so if the other runs, {remedy}"
+        elif isinstance(relayed, Conflict):
+            why = f"that node runs, but {relayed.message}; {remedy}"
+            details = {UNREACHABLE: text}
+        else:
+            why = f"relaying failed too: {relayed.message}"
+        error = type(direct)(f"{direct.message}; {why}", details=details)
+        error.retryable = True
+        return error
+
+
+async def _checked(connection: Connection, text: str, cluster_id: str) -> Connection:
+    """Return `connection` if the wanted node has answered. Otherwise close it, and raise."""
+    welcome = connection.welcome
+    if welcome.cluster_id != cluster_id:
+        problem = (
+            f"the node at {connection.dialled} belongs to another cluster, {welcome.cluster_id}"
+        )
+    elif welcome.address not in {"", text}:
+        problem = f"{text} leads to another node, {welcome.node_id}; its name may be out of date"
+    else:
+        return connection
+    await connection.discard(ConnectionLost(problem))
+    raise connection.loss()
