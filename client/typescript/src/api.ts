@@ -1,5 +1,6 @@
 // Typed requests to a cluster: the choice of node, retries, and errors.
 import { setTimeout as sleep } from "node:timers/promises";
+import { Choice } from "./choice.js";
 import { ChronosError, isRetryable, type ErrorCode } from "./errors.js";
 import { parseResponse, stringify } from "./json.js";
 import type { Exchange, Link, Reply } from "./link.js";
@@ -50,20 +51,21 @@ export function backoffMs(failures: number): number {
   return Math.min(1000, 10 * 2 ** failures) * (0.5 + Math.random() / 2);
 }
 
-/** Sends requests to one node at a time, and moves to the next node after a retryable error. */
+/** Sends requests to one node at a time, and looks for another after a retryable error. */
 export class Api {
   /** How long a request is retried. */
   readonly timeoutMs: number;
   /** Whether some response has visibly passed a proxy. */
   isProxied = false;
   readonly #links: readonly Link[];
-  #current = 0;
+  readonly #choice: Choice;
   /** The feature level in the latest response; undefined until a node has responded. */
   #level: number | undefined;
   #isClosed = false;
 
   constructor(links: readonly Link[], timeoutMs: number) {
     this.#links = links;
+    this.#choice = new Choice(links);
     this.timeoutMs = timeoutMs;
   }
 
@@ -105,23 +107,23 @@ export class Api {
     }
   }
 
-  /** Send a request to the current node. After a retryable error, the next node is current. */
+  /** Send a request to the current node. After a retryable error, look for another. */
   async once<R extends Route>(
     route: R,
     request: Request<R>,
     timeoutMs: number,
   ): Promise<Result<R>> {
+    if (this.#choice.search) await this.#choice.search;
     this.checkOpen();
-    const index = this.#current;
+    const index = this.#choice.current;
     const link = this.#links[index] as Link;
-    const moveOn = () => {
-      if (this.#current === index) this.#current = (index + 1) % this.nodes;
-    };
+    const moveOn = () => this.#choice.leave(index);
     const timer = request.patienceMs ? setTimeout(moveOn, request.patienceMs) : undefined;
     try {
       const reply = await link.exchange(encode(route, request), timeoutMs);
       const result = decode(link, reply, this.#level !== undefined) as Result<R>;
       if (reply.status === 200) this.#level = reply.level;
+      this.#choice.isProbing = !this.#isClosed;
       this.isProxied ||= reply.isProxied;
       if (reply.warning) console.warn("%s", `chronosdb: ${reply.warning}`);
       return result;
@@ -134,13 +136,18 @@ export class Api {
   }
 
   /**
-   * Send further requests to the first node, from the current one on, that is not in `tried`, and
-   * add it there. Once all nodes are, begin again.
+   * Send further requests to a responding node that is not in `tried`, and add it there. If there is
+   * none, begin again.
    */
   moveToUntried(tried: Set<number>): void {
-    if (tried.size === this.nodes) tried.clear();
-    while (tried.has(this.#current)) this.#current = (this.#current + 1) % this.nodes;
-    tried.add(this.#current);
+    const choice = this.#choice;
+    const note = () => {
+      if (tried.has(choice.current)) tried.clear();
+      tried.add(choice.current);
+    };
+    if (tried.has(choice.current) && tried.size < this.nodes) choice.leave(choice.current, tried);
+    if (choice.search) void choice.search.then(note);
+    else note();
   }
 
   checkOpen(): void {
@@ -149,6 +156,7 @@ export class Api {
 
   close(): void {
     this.#isClosed = true;
+    this.#choice.isProbing = false;
     for (const link of this.#links) link.close();
   }
 }

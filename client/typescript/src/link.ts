@@ -4,6 +4,7 @@ import https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { ChronosError, invalid, type ErrorCode } from "./errors.js";
+import { patientLookup } from "./names.js";
 
 /** The authority to trust, and a client certificate. The values are contents, not file names. */
 export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key" | "passphrase" | "pfx">;
@@ -60,7 +61,7 @@ export class Link {
   constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
     this.#url = parseUrl(address);
     const { hostname, port } = urlToHttpOptions(this.#url);
-    this.#address = { hostname, port };
+    this.#address = { hostname, port, lookup: patientLookup() };
     this.#prefix = this.#url.pathname.replace(/(\/api\/v1)?\/?$/, "/api/v1");
     this.#headers = { "content-type": "application/json" };
     if (token !== undefined) this.#headers.authorization = `Bearer ${token}`;
@@ -150,7 +151,7 @@ export class Link {
  * Call `expire` after `ms`, and return a function that cancels that. If the event loop was blocked,
  * wait a little longer, so that a response that has already arrived is read first.
  */
-function afterIdle(ms: number, expire: () => void): () => void {
+export function afterIdle(ms: number, expire: () => void): () => void {
   const dueAt = performance.now() + ms;
   let timer = setTimeout(() => {
     if (performance.now() - dueAt < BLOCKED_MS) expire();
