@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from cryptography import x509
 
 from tests.process import containers
 from tests.tidy.repository import ROOT, read
@@ -21,6 +22,8 @@ from tests.tidy.repository import ROOT, read
 BIN = Path(sys.executable).parent
 UNIT = "configs/systemd/chronosdb.service"
 ENTRYPOINT = json.loads(re.search(r"ENTRYPOINT (.*)", read("configs/container/Containerfile"))[1])
+CMD = json.loads(re.search(r"CMD (.*)", read("configs/container/Containerfile"))[1])
+VOLUME = "/var/lib/chronosdb"
 
 
 @dataclass
@@ -166,6 +169,118 @@ def test_a_deployment_keeps_its_events_when_a_node_is_killed(platform, tmp_path)
         stack.enter_context(running(inside + node.command))
         wait_for_probes(inside, node)
         assert len(chronos("pending list t --json").splitlines()) == 30
+
+
+def guide_service():
+    block = re.search(r"(?s)```yaml\n(.*?)```", read("docs/deployment.md"))[1]
+    return yaml.safe_load(block)["services"]["chronosdb"]
+
+
+@pytest.fixture
+def image(tmp_path):
+    """Yield a function that gives the prefix for a command on the host `chronosdb`, or beside it."""
+    if reason := containers.unsupported():
+        pytest.skip(reason)
+    (tmp_path / "volume").mkdir()
+    with containers.network(2) as hosts:
+        (tmp_path / "hosts").write_text(f"{hosts[0][1]} chronosdb\n")
+
+        def inside(variables, host=0):
+            mounts = {
+                "files": {"/etc/hosts": tmp_path / "hosts"},
+                "volumes": {VOLUME: tmp_path / "volume"},
+            }
+            return [
+                *containers.prefix(hosts[host][0], variables=variables, **mounts),
+                "--chdir",
+                VOLUME,
+            ]
+
+        yield inside
+
+
+def refusal(inside):
+    ended = subprocess.run(
+        inside + ENTRYPOINT + CMD, capture_output=True, text=True, timeout=60, check=False
+    )
+    assert ended.returncode
+    return ended.stderr
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "more", [{}, {"CHRONOS_WORKERS": "2", "CHRONOS_ADVERTISE": "elsewhere:9000"}]
+)
+def test_one_container_serves_by_its_name_and_its_store_cannot_be_hidden(image, more):
+    service = guide_service()
+    variables = service["environment"] | more
+    node = Container("", [], {}, "", {}, [service["healthcheck"]["test"][1:]])
+
+    def beside(*words, **options):
+        return subprocess.check_output(
+            [*image({"CHRONOS_SERVER": "chronosdb"}, 1), *words], text=True, **options
+        )
+
+    with running(image(variables) + ENTRYPOINT + CMD):
+        wait_for_probes(image(variables), node)
+        beside("chronos", "topic", "create", "t", "--partitions", "4")
+        beside(
+            "chronos", "publish", "t", "--file", "-", input='{"payload": "x", "after": "1h"}\n' * 30
+        )
+        get = "u.urlopen('http://chronosdb:8080/api/v1/topics/t/events').read().decode()"
+        assert (
+            beside("python3", "-c", f"import urllib.request as u; print({get})").count("message_id")
+            == 30
+        )
+    del variables["CHRONOS_DATA_DIR"]
+    assert f"--data-dir {VOLUME}. " in refusal(image(variables))
+
+
+@pytest.mark.long
+def test_a_container_is_unsecured_only_on_request(image):
+    variables = guide_service()["environment"]
+    del variables["CHRONOS_INSECURE_I_KNOW"]
+    assert "--insecure-i-know" in refusal(image(variables))
+
+
+@pytest.mark.long
+def test_an_unwritable_volume_gets_the_remedy(image, tmp_path):
+    os.chown(tmp_path / "volume", 1234, 1234)
+    assert "chown -R 10001:10001" in refusal(image(guide_service()["environment"]))
+
+
+def test_the_run_line_matches_the_service():
+    guide = read("docs/deployment.md")
+    service = guide_service()
+    del service["environment"]["CHRONOS_HTTP_HOSTS"]
+    assert dict(re.findall(r"--env (\w+)=(\S+)", guide)) == service["environment"]
+    assert re.findall(r"--publish (127.0.0.1:\S+)", guide) == service["ports"]
+
+
+def test_the_image_fetches_only_what_it_installs():
+    image, run, full = (
+        set(re.findall(r"(?m)^([a-z0-9._-]+)==(\S+)", read(name)))
+        for name in (
+            "configs/container/requirements.lock",
+            "requirements-run.lock",
+            "requirements.lock",
+        )
+    )
+    assert image <= full
+    assert {name for name, _ in image - run} == {"kio", "cramjam", "crc32c"}
+    assert {name for name, _ in run - image} == {"editables"}
+
+
+@pytest.mark.long
+def test_a_pods_certificate_has_every_name_of_the_service(tmp_path):
+    pem = (initialize("kubernetes", tmp_path) / "chronosdb-0.pem").read_bytes()
+    extensions = x509.load_pem_x509_certificate(pem).extensions
+    names = {
+        str(one.value)
+        for one in extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    }
+    ends = "", ".chronosdb", ".chronosdb.svc", ".chronosdb.svc.cluster.local"
+    assert names >= {"127.0.0.1", *(f"chronosdb{end}" for end in ends)}
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd-analyze is not installed")

@@ -88,3 +88,19 @@ async def test_the_dashboard_works_behind_the_snippet_and_explains_a_wrong_one(t
             await trio.to_thread.run_sync(cancel_in_the_dashboard, outcomes, "a://b")
         [left] = (await http.get("/topics/t/events")).json()["events"]
         assert left["message_id"] == "a:/b"
+
+
+@pytest.mark.long
+@needs(NGINX and CHROMIUM, "needs nginx and Chromium: apt-get install nginx chromium")
+async def test_the_dashboard_works_behind_a_prefix_without_the_final_slash(tmp_path):
+    async with serving(tmp_path, 1) as node, client(node.http) as http:
+        await http.put("/topics/t")
+        await http.post("/topics/t/events", json={"id": "a", "payload": "", "after": "1h"})
+        strips_prefix = (
+            "location /chronos { rewrite ^/chronos/?(.*) /$1 break;"
+            f" proxy_pass http://{node.http}; proxy_set_header Host $http_host; }}"
+        )
+        async with nginx(tmp_path, strips_prefix) as url:
+            outcomes = {f"{url}/chronos": "Cancelled 1 event"}
+            await trio.to_thread.run_sync(cancel_in_the_dashboard, outcomes, "a")
+        assert (await http.get("/topics/t/count")).json() == {"count": 0}

@@ -24,6 +24,7 @@ from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
+from chronosdb.node.datadir.location import check_not_nested, check_writable
 from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.partition.views.state import UnknownRecord
@@ -64,6 +65,8 @@ def run(config: Config) -> None:
     """Run a node, or a supervisor of workers, until a stop signal arrives."""
 
     def service() -> Runnable:
+        check_not_nested(OsDisk(), config.data_dir)
+        check_writable(config.data_dir)
         several = config.workers > 1 or has_workers_identity(OsDisk(), config.data_dir)
         return Supervisor(config) if several else Node(config)
 

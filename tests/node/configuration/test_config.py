@@ -84,6 +84,7 @@ OTHER = {
     "cursor_budget": "32MiB",
     "views_write_buffer": "64KiB",
     "max_connections": "10",
+    "relay_clients": "false",
     "max_inflight_bytes": "17MiB",
     "input_budget": "32MiB",
     "output_budget": "32MiB",
@@ -412,3 +413,30 @@ def test_the_command_refuses_with_exit_code_2() -> None:
     assert result.exit_code == 2
     assert result.stderr.startswith("error: backoff (2m)")
     assert not started
+
+
+def with_optional_file(content, **variables):
+    def read(_path):
+        if isinstance(content, OSError):
+            raise content
+        return content
+
+    return load_config(["--optional-config", "node.toml"], variables, read)
+
+
+def test_an_optional_file_is_read_beside_variables():
+    assert with_optional_file(b"max_attempts = 3", CHRONOS_RACK="a").max_attempts == 3
+
+
+def test_variables_can_replace_an_optional_file():
+    assert with_optional_file(FileNotFoundError(), CHRONOS_RACK="a").rack == "a"
+
+
+def test_an_optional_file_is_needed_without_variables():
+    with pytest.raises(ConfigError, match="mount it, or configure"):
+        with_optional_file(FileNotFoundError())
+
+
+def test_an_unreadable_optional_file_is_not_skipped():
+    with pytest.raises(ConfigError, match="cannot read node"):
+        with_optional_file(PermissionError(), CHRONOS_RACK="a")

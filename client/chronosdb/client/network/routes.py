@@ -8,8 +8,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from msgspec import structs
-
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
@@ -85,7 +83,7 @@ class Routes:
         if not entries:
             raise _TooOld(_TOO_OLD) if connections else ConnectionLost("")
         entry = entries[self._attempts[text] % len(entries)]
-        dialer = replace(self._dialer, hello=structs.replace(self._dialer.hello, node=text))
+        dialer = replace(self._dialer, hello=self._dialer.hello.to(text))
         if len(self._attempts) > MAX_ADDRESSES:
             self._attempts.clear()
         self._attempts[text] += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS
 from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, Request
@@ -21,6 +22,10 @@ class Hello(Message, frozen=True, array_like=True, tag=1):
     #: The id or advertised address of the node that is to serve the connection; empty for the one
     #: that was dialled.
     node: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)] = ""
+
+    def to(self, node: str) -> Hello:
+        """Return this message, addressed to `node`."""
+        return replace(self, node=node)
 
     def __repr__(self) -> str:
         """Omit the token, so that it cannot reach a log or traceback."""

@@ -719,21 +719,38 @@ _HEADER: Final = f"""\
 
 def _options() -> list[click.Parameter]:
     file = click.Option(["--config"], metavar="FILE", help="Read settings from this TOML file.")
-    return [file, *flag_options(SETTINGS)]
+    optional = click.Option(
+        ["--optional-config"],
+        metavar="FILE",
+        help="As --config, but the file may be missing if variables configure the node.",
+    )
+    return [file, optional, *flag_options(SETTINGS)]
 
 
 def resolve_config(
     params: Mapping[str, Any], environ: Mapping[str, str], read_file: ReadFile
 ) -> tuple[Config, dict[str, str]]:
     """Merge parsed flags, variables and the file; return the result and each value's source."""
-    path = params["config"] or environ.get(f"{PREFIX}CONFIG")
-    layers = (
-        flag_layer(SETTINGS, params),
-        variable_layer(SETTINGS, environ),
-        _read_layer(path, read_file) if path else {},
-    )
+    variables = variable_layer(SETTINGS, environ)
+    named = environ.get(f"{PREFIX}CONFIG")
+    optional = params.get("optional_config")
+    if optional and not params["config"] and _is_missing(optional, read_file):
+        if not (variables or named):
+            remedy = f"mount it, or configure the node with {PREFIX}* variables or flags"
+            raise ConfigError([f"cannot read {optional}: there is no such file; {remedy}"])
+        optional = None
+    path = params["config"] or optional or named
+    layers = flag_layer(SETTINGS, params), variables, _read_layer(path, read_file) if path else {}
     values, sources = resolve(SETTINGS, layers)
     return Config(**values), sources
+
+
+def _is_missing(path: str, read_file: ReadFile) -> bool:
+    try:
+        read_file(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def _read_layer(path: str, read_file: ReadFile) -> Layer:

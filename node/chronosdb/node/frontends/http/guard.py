@@ -17,7 +17,9 @@ WEBHOOK_AGENT: Final = "ChronosDB-Webhooks"
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
 _HEADERS: Final = {
     b"content-security-policy": (
-        b"default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+        b"default-src 'none'; style-src 'self'; connect-src 'self'; "
+        # The hash is that of the script inside the dashboard's index.html.
+        b"script-src 'self' 'sha256-u1RNBE2kxj622qiqDsB+sXVX7PWGGZDR7O8lBm1HMTo='; "
         b"img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
         b"require-trusted-types-for 'script'; trusted-types 'none'"
     ),

@@ -11,7 +11,6 @@ from contextlib import closing, suppress
 from typing import Final
 
 import trio
-from msgspec.structs import replace
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
@@ -57,7 +56,7 @@ class Relay:
             on_open()
             await tunnel.describe(client)
             # Without the node's name, the target cannot relay it again.
-            await tunnel.send_all(Session(Role.CLIENT).send(replace(hello, node="")))
+            await tunnel.send_all(Session(Role.CLIENT).send(hello.to("")))
             async with trio.open_nursery() as watching:
                 scope = watching.cancel_scope
                 watching.start_soon(_watch, tunnel, scope)

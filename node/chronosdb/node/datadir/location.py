@@ -1,0 +1,64 @@
+"""Checks of where a machine's data directory is, before anything is created in it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shlex
+from contextlib import suppress
+from pathlib import Path
+
+from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.configuration.worker_addresses import worker_number
+from chronosdb.node.datadir.worker_identity import has_workers_identity
+from chronosdb.wal import DataDir, Disk
+from chronosdb.wal.layout import join, parent
+
+
+def check_not_nested(disk: Disk, data_dir: str) -> None:
+    """Raise ConfigError if a new store would hide one directly above or below it."""
+    path = os.path.realpath(data_dir)
+    if _is_store(disk, path):
+        return
+    neighbours = [parent(path)]
+    with suppress(OSError):
+        names = sorted(disk.listdir(path))
+        neighbours += [join(path, name) for name in names if worker_number(name) is None]
+    for other in neighbours:
+        if _is_store(disk, other):
+            problem = (
+                f"{path} has no store, but {other} has one: open it with --data-dir"
+                f" {shlex.quote(other)}. For a new store, choose a directory elsewhere"
+            )
+            raise ConfigError([problem])
+
+
+def check_writable(data_dir: str) -> None:
+    """Raise OSError with the remedy if this process may not write to the data directory."""
+    path = Path(os.path.realpath(data_dir))
+    existing = next(one for one in (path, *path.parents) if os.path.lexists(one))
+    for one in (existing, Path(DataDir(str(path)).lock)):
+        if not os.path.lexists(one) or os.access(one, os.W_OK, effective_ids=True):
+            continue
+        owner = f"{os.geteuid()}:{os.getegid()}"
+        number = errno.EACCES
+        remedy = (
+            f"make {owner} the owner of its volume (chown -R {owner}, or fsGroup in Kubernetes)"
+        )
+        if os.statvfs(one).f_flag & os.ST_RDONLY:
+            number = errno.EROFS
+            remedy = "mount a writable volume there"
+        raise OSError(
+            f"cannot write to the data directory {path}: {os.strerror(number)}; {remedy}, or choose"
+            " another --data-dir"
+        )
+
+
+def _is_store(disk: Disk, path: str) -> bool:
+    """Tell whether a directory has a store's files. One such name alone may be a coincidence."""
+    store = DataDir(path)
+    with suppress(OSError):  # It is a file, or somebody else's directory.
+        if has_workers_identity(disk, path) and any(map(worker_number, disk.listdir(path))):
+            return True
+        return disk.exists(store.raft) and any(map(disk.exists, (store.identity, store.partitions)))
+    return False
