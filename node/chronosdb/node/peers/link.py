@@ -31,7 +31,7 @@ from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.streams import Dial, Stream
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.wire.errors import Conflict, ConnectionLost
 
@@ -86,6 +86,8 @@ class Link:
         self._problem = ""
         #: The secret that the peer accepted last.
         self._secret = context.me.secret
+        #: Leads to where the peer has answered, whatever its name resolves to now.
+        self._redial: Dial | None = None
         self._opening = trio.Semaphore(_OPENING_MAX)
 
     @property
@@ -137,7 +139,7 @@ class Link:
         )
 
     async def _open_tunnel(self) -> Tunnel:
-        stream = await self._context.network.open_stream(*split_address(self._addresses[0]))
+        stream = await (self._redial or self._dial)()
         assert isinstance(stream, Stream)
         reader = FrameReader()
         try:
@@ -146,6 +148,9 @@ class Link:
             await trio.aclose_forcefully(stream)
             raise
         return Tunnel(self._peer, stream, reader, (keys.dialler, keys.acceptor), lambda: self.is_up)
+
+    async def _dial(self) -> trio.abc.HalfCloseableStream:
+        return await self._context.network.open_stream(*split_address(self._addresses[0]))
 
     async def _connect(self) -> str:
         """Run one connection and return the reason why it ended.
@@ -168,7 +173,7 @@ class Link:
         """Do the work of `_connect` with one secret. Raises Refused."""
         try:
             with trio.fail_after(_DIAL_S):
-                stream = await self._context.network.open_stream(*split_address(self._addresses[0]))
+                stream = await self._dial()
         except trio.TooSlowError:
             return f"connecting to {self._addresses[0]} timed out"
         except OSError as error:
@@ -188,6 +193,7 @@ class Link:
         except (trio.TooSlowError, trio.BrokenResourceError):
             return f"{self._addresses[0]} did not finish the handshake"
         self._secret = secret
+        self._redial = stream.redial if isinstance(stream, Stream) else None
         return await self._serve(stream, reader, keys)
 
     async def _handshake(

@@ -166,9 +166,11 @@ async def open_first(
 
 async def _open_tcp(address: str, port: int) -> TcpStream:
     try:
-        return TcpStream(await trio.open_tcp_stream(address, port))
+        stream = TcpStream(await trio.open_tcp_stream(address, port))
     except OverflowError as error:
         raise OSError(f"cannot connect to host {address!r}, port {port}: {error}") from error
+    stream.redial = partial(_open_tcp, address, port)
+    return stream
 
 
 # `wal` imports OsDisk and LevelKV on first use, which must not happen when this module is imported.

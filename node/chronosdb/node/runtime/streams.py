@@ -11,7 +11,7 @@ import ipaddress
 import socket
 import struct
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from operator import call
 from typing import TypeAlias, final
@@ -30,10 +30,15 @@ _RECENT_ACK_MS = 500
 
 #: Handles received data, which is valid only during the call, and returns whether it wants more.
 Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
+#: Opens a connection, or raises OSError.
+Dial: TypeAlias = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
 
 
 class Stream(trio.abc.HalfCloseableStream):
     """A connection that can also send without blocking, and receive through a callback."""
+
+    #: Opens another connection to the same IP address, without a lookup; None if it cannot.
+    redial: Dial | None = None
 
     def send_now(self, data: bytes | memoryview) -> int:
         """Send as much of `data` as possible without blocking; return the number of bytes sent.

@@ -6,6 +6,7 @@ import logging
 import ssl
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 from typing_extensions import override
@@ -13,6 +14,7 @@ from typing_extensions import override
 from chronosdb.common.tls import TlsSession
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.runtime.environment import Environment, Listeners, Network
+from chronosdb.node.runtime.streams import Dial, Stream
 from chronosdb.node.tls.files import TlsFiles
 from chronosdb.node.tls.streams import Acceptor, TlsListener, TlsStream
 from chronosdb.wire.errors import TlsError
@@ -86,33 +88,38 @@ class _TlsNetwork(Network):
 
     @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
+        return await self._open(host, partial(self.plain.open_stream, host, port))
+
+    async def _open(self, host: str, dial: Dial) -> trio.abc.HalfCloseableStream:
         try:
-            return await self._open_tls(host, port)
+            return await self._open_tls(host, dial)
         except (TlsError, ValueError) as error:  # ValueError: TLS does not allow the host name.
             raise OSError(str(error)) from None
         except trio.BrokenResourceError:
             # A node without TLS takes the handshake for a bad frame, and disconnects.
             if self.allow_plaintext:
-                return await self.plain.open_stream(host, port)
+                return await dial()
             raise OSError(
                 "it closed the connection during the TLS handshake; check that it has tls_cert"
             ) from None
 
-    async def _open_tls(self, host: str, port: int) -> TlsStream:
+    async def _open_tls(self, host: str, dial: Dial) -> TlsStream:
         if not self.to_workers:
-            return await self._handshake(self.files.current.peers, host, port)
+            return await self._handshake(self.files.current.peers, host, dial)
         with suppress(TlsError):
-            return await self._handshake(self.files.workers, host, port)
+            return await self._handshake(self.files.workers, host, dial)
         await self.files.reload()  # The worker may have seen a renewal before this process.
-        return await self._handshake(self.files.workers, host, port)
+        return await self._handshake(self.files.workers, host, dial)
 
-    async def _handshake(self, context: ssl.SSLContext, host: str, port: int) -> TlsStream:
+    async def _handshake(self, context: ssl.SSLContext, host: str, dial: Dial) -> TlsStream:
         session = TlsSession(context, host, host)
-        transport = await self.plain.open_stream(host, port)
+        transport = await dial()
         stream = TlsStream(transport, session)
         try:
             await stream.handshake()
         except BaseException:
             await trio.aclose_forcefully(transport)
             raise
+        if isinstance(transport, Stream) and transport.redial is not None:
+            stream.redial = partial(self._open, host, transport.redial)
         return stream
