@@ -15,7 +15,7 @@ from chronosdb.client.network import dialer
 from chronosdb.client.runtime import names
 from chronosdb.client.runtime.names import NODE_NAMES, Names
 from chronosdb.node.runtime.environment import TcpNetwork, open_first
-from tests.client.test_tcp import serve
+from tests.client.greeter import serve
 
 
 class Resolver:

@@ -13,19 +13,7 @@ from chronosdb.client.network import connection
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
-
-
-async def serve(stream: SocketStream) -> None:
-    """Serve Hello and Ping only."""
-    session = Session(Role.SERVER)
-    async with stream:
-        async for data in stream:
-            session.receive_data(data)
-            while (message := session.next_message()) is not None:
-                if isinstance(message, m.Hello):
-                    await stream.send(session.send(m.Welcome(PROTOCOL_VERSION, "c", "n", 0, 2**24)))
-                elif isinstance(message, m.Ping):
-                    await stream.send(session.send(m.Pong(message.request, 0)))
+from tests.client.greeter import serve
 
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])

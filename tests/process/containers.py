@@ -1,12 +1,14 @@
 """Stand-ins for containers: network namespaces on one bridge, with a read-only root."""
 
 import os
+import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from tests.process.faults_machine import Refused, lacking, run
 
+BIN = Path(sys.executable).parent
 USER = "10001"
 
 
@@ -62,6 +64,20 @@ def prefix(namespace, *, files, volumes, variables):
     for flag, mounts in (("--ro-bind", files), ("--bind", volumes)):
         for inside, outside in mounts.items():
             words += [flag, str(outside), inside]
-    for name, value in {"PATH": str(Path(sys.executable).parent), **variables}.items():
+    for name, value in {"PATH": str(BIN), **variables}.items():
         words += ["--setenv", name, value]
     return words
+
+
+def https_probe(path, port):
+    get = f"u.urlopen('https://127.0.0.1:{port}{path}', context=ssl._create_unverified_context())"
+    return ["python3", "-c", f"import ssl, urllib.request as u; {get}"]
+
+
+@contextmanager
+def running(words, **options):
+    with subprocess.Popen(words, **options) as process:
+        try:
+            yield process
+        finally:
+            process.kill()

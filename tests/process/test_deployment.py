@@ -6,20 +6,18 @@ import re
 import shutil
 import socket
 import subprocess
-import sys
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 import yaml
 from cryptography import x509
 
 from tests.process import containers
+from tests.process.containers import BIN, https_probe, running
 from tests.tidy.repository import ROOT, read
 
-BIN = Path(sys.executable).parent
 UNIT = "configs/systemd/chronosdb.service"
 ENTRYPOINT = json.loads(re.search(r"ENTRYPOINT (.*)", read("configs/container/Containerfile"))[1])
 CMD = json.loads(re.search(r"CMD (.*)", read("configs/container/Containerfile"))[1])
@@ -34,11 +32,6 @@ class Container:
     data: str
     variables: dict
     probes: list
-
-
-def https_probe(path, port):
-    get = f"u.urlopen('https://127.0.0.1:{port}{path}', context=ssl._create_unverified_context())"
-    return ["python3", "-c", f"import ssl, urllib.request as u; {get}"]
 
 
 def systemd(secrets):
@@ -108,15 +101,6 @@ def initialize(section, directory):
     line = re.search(pattern, read("docs/deployment.md"))[1]
     subprocess.run(f"{BIN}/chronos {line}", shell=True, cwd=directory, check=True)
     return directory / "secrets"
-
-
-@contextmanager
-def running(words, **options):
-    with subprocess.Popen(words, **options) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 def wait_for_probes(inside, container):

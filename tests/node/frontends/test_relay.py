@@ -220,7 +220,8 @@ async def test_a_relayed_client_has_its_own_grants_and_address(tmp_path, caplog,
     *_, denial = (
         json.loads(one.message) for one in caplog.records if one.name == "chronosdb.audit"
     )
-    assert (denial["user"], denial["address"]) == ("shop", "app")
+    assert denial["user"] == "shop"
+    assert denial["address"] == "app"
 
 
 async def test_a_relayed_connection_ends_with_its_user(clock):

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.process import containers
+from tests.process.containers import BIN, https_probe, running
 from tests.process.faults_machine import run
 from tests.process.http_support import NGINX, needs
-from tests.process.test_deployment import BIN, https_probe, running
 
 pytestmark = pytest.mark.soak
 
