@@ -277,3 +277,23 @@ async def test_the_target_learns_that_the_clients_host_is_down(three, monkeypatc
     monkeypatch.setattr(Line, "host_answers", lambda line: line.remote_host() != "client")
     await trio.sleep(2)
     assert tunnels[0].host_answers() is False
+
+
+async def test_a_workers_status_lists_the_partitions_out_of_its_reach(clock):
+    worker = Worker()
+
+    @worker.handler("t", group="g")
+    async def handle(_event):
+        pass
+
+    async with cluster(clock, relay_clients=False) as nodes:
+        topic = await nodes.topic()
+        nodes.hosts.isolate("library", ["n2"])
+        async with nodes.library() as db, trio.open_nursery() as tasks:
+            tasks.start_soon(lambda: worker.run(db, signals=False))
+            await trio.sleep(15)
+            assert worker.status().unreachable == (("t", topic.leaders.index("n2")),)
+            nodes.hosts.heal()
+            await trio.sleep(5)
+            assert worker.status().unreachable == ()
+            worker.stop()

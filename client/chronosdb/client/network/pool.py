@@ -99,8 +99,6 @@ class ConnectionPool:
 
     def is_failing(self, address: str) -> bool:
         """Tell whether the connection to a node has failed, and is still down."""
-        if not address:
-            return self._default.current is None and not self.clustered
         entry = self._by_address.get(address)
         return entry is not None and entry.is_failing
 

@@ -51,6 +51,8 @@ class WorkerStatus:
     lost_threads: int = 0
     #: The longest timeout of its handlers.
     timeout_s: float = 0.0
+    #: In a cluster, the topic and number of each partition to whose leader it cannot connect.
+    unreachable: tuple[tuple[str, int], ...] = ()
 
 
 class Supervisor:
@@ -77,6 +79,7 @@ class Supervisor:
         self._on_call = on_call
         self._consumers: list[Consumer] = []
         self._timeout_s = 0.0
+        self._topics: list[str] = []
         self._db = db
         self._middleware = middleware
         self._on_asyncio = isinstance(current_token().native_token, asyncio.AbstractEventLoop)
@@ -116,10 +119,12 @@ class Supervisor:
         receiving = all(subscription.connected for subscription in self._subscriptions)
         healthy = ready and not stuck and (receiving or any(one.busy for one in consumers))
         lost = sum(consumer.lost_threads for consumer in consumers)
-        return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s)
+        unreachable = self._db._cluster.unreachable(self._topics)  # noqa: SLF001 - not public
+        return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s, unreachable)
 
     async def run(self, handlers: Sequence[Handler]) -> None:
         """Run the handlers until drained; raise the error of a subscription that failed."""
+        self._topics = [handler.topic for handler in handlers]
         with self._outer_scope:
             await self._join_and_consume(handlers)
         if self._outer_scope.cancelled_caught:
