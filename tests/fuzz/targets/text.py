@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import warnings
 from collections.abc import Callable
 from itertools import islice
 from random import Random
@@ -11,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from chronosdb.client import check_timing
+from chronosdb.client import ScheduleWarning, check_timing
 from chronosdb.client.cli.importing.fields import parse_event
 from chronosdb.client.cli.importing.formats import read_records
 from chronosdb.client.cli.importing.text import UnreadableInput
@@ -83,7 +84,8 @@ def _timing(data: bytes) -> Feature:
     except (InvalidArgument, RecurrenceError):
         is_valid = False
     try:
-        check_timing(cron=_text(data))
+        with warnings.catch_warnings(action="ignore", category=ScheduleWarning):
+            check_timing(cron=_text(data))
     except InvalidArgument as error:
         refusal = error_feature(error)
     else:
