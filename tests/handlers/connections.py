@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import count
 from math import inf
 
 import anyio.abc
@@ -10,9 +11,14 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.client import connect
+from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.testing.network import AnyioStream
 from chronosdb.wire import messages as m
 from chronosdb.wire.frames import FrameDecoder, frame
+
+_BALANCER = "balancer"
+#: How long the balancer waits for a machine before it tries the next.
+_BALANCER_S = 0.1
 
 
 class DelayedStream(anyio.abc.ByteStream):
@@ -81,6 +87,8 @@ class Connections:
         self._sent_s = [] if sent_s is None else sent_s
         self._streams = []
         self._uncounted_s = 0.0
+        self._is_balanced = False
+        self._turns = count()
         #: Changes what the client sends.
         self.rewrite = bytes
 
@@ -89,6 +97,9 @@ class Connections:
         stage = self._world.stage
         if not self._world.program.is_real:
             seams["uncounted_s"] = lambda: self._uncounted_s
+        if self._world.program.has_one_address and not addresses:
+            self._is_balanced = True
+            addresses = _BALANCER
         return connect(
             addresses or stage.addresses, stream_factory=self._dial, seams=stage.seams(**seams)
         )
@@ -108,7 +119,17 @@ class Connections:
             stream.deaf_until_s = trio.current_time() + seconds + 0.1
 
     async def _dial(self, host, port):
-        plain = AnyioStream(await self._world.stage.dial(host, port))
+        dial = self._balance if self._is_balanced else self._world.stage.dial
+        plain = AnyioStream(await dial(host, port))
         self._streams.append(DelayedStream(plain, self._latency_s, self._sent_s, self.rewrite))
         self._world.start_soon(self._streams[-1].carry)
         return self._streams[-1]
+
+    async def _balance(self, host, _port):
+        """Connect to the machines in turn. No other name resolves."""
+        stage = self._world.stage
+        machines = parse_addresses(stage.addresses) if host == _BALANCER else ()
+        for _ in machines:
+            with suppress(OSError), trio.move_on_after(_BALANCER_S):
+                return await stage.dial(*machines[next(self._turns) % len(machines)])
+        raise OSError(f"cannot reach {host}")

@@ -24,7 +24,15 @@ CONSUMERS = (
 )
 #: A step that publishes jobs is active until they have had their first calls.
 _WORK = tuple(name for name in (*BATCHES, "trickle") if name != "timers")
-_OTHERS = ("released client", "kafka producer", "priorities", "uneven machines", "distance", "idle")
+_OTHERS = (
+    "released client",
+    "kafka producer",
+    "priorities",
+    "uneven machines",
+    "distance",
+    "one address",
+    "idle",
+)
 FEATURES = (*STEPS, *CONSUMERS, *_OTHERS)
 
 
@@ -78,6 +86,7 @@ def _activity(program, history):
         "priorities": program.has_priorities,
         "uneven machines": len(set(program.machines)) > 1,
         "distance": program.latency_s >= 0.01,
+        "one address": program.has_one_address,
     }
     found |= {name: [(0, inf)] for name, is_active in whole.items() if is_active}
     work = union([period for name in _WORK for period in found[name]])

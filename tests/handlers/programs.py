@@ -126,6 +126,8 @@ class Program:
     producer_latency_s: float = 0
     #: The longest time that a call of a simulated disk takes.
     disk_s: float = 0
+    #: Whether the Python clients in the generator's process reach only a load balancer.
+    has_one_address: bool = False
 
     @property
     def topic(self):
