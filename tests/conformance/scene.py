@@ -121,7 +121,7 @@ class DjangoScene(Scene):
 
     group = "django"
     prefix = "django."
-    lacks = ("keyed groups", "retries by the node")
+    lacks = ("keyed groups", "publishes with ids", "retries by the node")
 
     async def create(self, *arguments, **options):
         with suppress(NotFound):  # It has the results of earlier jobs with the same names.
