@@ -70,14 +70,18 @@ def compare(workload):
 
 
 def turn_figures(workload, real_s, ideal_s):
-    """Compare each topic's longest waits for a turn."""
+    """Compare each topic's longest waits for a turn.
+
+    A turn passes only when a worker has a free slot. An ideal wait that is shorter than that is luck.
+    """
+    least_s = fmean(one for topic in workload.topics for one in topic.lengths_s) / workload.slots
     for topic, real, ideal in zip(workload.topics, real_s, ideal_s, strict=True):
         ideals_s = longest_turns_s(topic, ideal)
         if has_full_buffers(workload, topic):
             pairs = zip(ideal, topic.events, strict=True)
             ideals_s["partition"] = max(at_s - event.due_s for at_s, event in pairs)
         for name, wait_s in longest_turns_s(topic, real).items():
-            yield Figure(name, topic.name, wait_s, ideals_s[name])
+            yield Figure(name, topic.name, wait_s, max(least_s, ideals_s[name]))
 
 
 def delivery_figure(starts_s, wasted_s):

@@ -30,9 +30,10 @@ def any_nodes(request, monkeypatch):
 
 
 @pytest.mark.usefixtures("any_nodes")
-def test_a_worker_receives_one_event_for_each_start():
-    _, _, wasted_s = run_real(Workload(2, 1, backlogs(12, 6, 0.6)), 60)
-    assert [at_s for at_s in wasted_s if 3 < at_s < 18] == []
+@pytest.mark.parametrize("length_s", [0.27, 0.6])
+def test_a_worker_receives_one_event_for_each_start(length_s):
+    _, _, wasted_s = run_real(Workload(2, 1, backlogs(12, 6, length_s)), 60)
+    assert [at_s for at_s in wasted_s if 8 < at_s / length_s < 24] == []
 
 
 @pytest.mark.usefixtures("any_nodes")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect
 from dataclasses import dataclass, field
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import anyio
@@ -63,7 +64,8 @@ class _Pace:
 
     def kept(self, span_s: float) -> int:
         """Return how many may stay. That is more, so that few are fetched and then handed back."""
-        return min(self.within(span_s + _TICK_S), self.ahead(2 * span_s))
+        is_quick = self.within(1.25 * span_s) > 0 and self.within(2 * span_s) > self.slots
+        return max(is_quick, self.ahead(1.25 * span_s))
 
 
 @dataclass(slots=True, eq=False)
@@ -230,7 +232,7 @@ class Demand:
         line: list[tuple[_Share, int, bool]] = []
         limits = []
         takers = 0
-        for share in level.shares:
+        for share in sorted(level.shares, key=attrgetter("is_taking")):
             inbox = share.inbox
             is_likely = self._is_calm or share.when_used + _FORGET > level.pace.ended
             if not inbox.is_shut or (takers < count and (is_likely or not inbox.is_dormant)):
