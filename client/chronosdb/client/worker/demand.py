@@ -244,6 +244,8 @@ class Demand:
         dealt = deal(count, limits)
         spare = count - sum(dealt)
         excess = -2 * (free + level.pace.kept(span_s))
+        # Between quick calls, a node that may have events is not asked anew, which others wait for.
+        least = excess < 0 and not (count or taken)
         for (share, most, is_likely), turns in zip(line, dealt, strict=True):
             inbox = share.inbox
             if inbox.outdated is None or inbox.closed:
@@ -255,7 +257,7 @@ class Demand:
             if is_capped:
                 own += share.pace.ahead(span_s)
                 kept += 2 * (turns + share.pace.kept(span_s))
-            possible = own + min(most, max(1, turns + spare))
+            possible = own + max(least and not is_capped, min(most, max(1, turns + spare)))
             unasked = possible if spare and is_likely else 0
             share.windows.set(own + turns, possible, unasked, is_idle=min(free, waiting) > 0)
             surplus = inbox.credits.buffered - kept

@@ -243,8 +243,11 @@ class Group:
                 break  # The group is woken when their roster record is logged.
         return None
 
-    def wait_for_members(self) -> None:
+    def wait_for_members(self, *, has_events: bool = False) -> None:
         """Have the group woken when a member can accept events again."""
+        if has_events and self.pool.note_backlog(self.host.wake, has_events=True):
+            self.pool.turns += 1
+            self._turn = self.pool.turns  # It joins the end of the line.
         self.pool.when_ready(self.host.wake, self._turn, self._waiting_since_ms())
 
     def _waiting_since_ms(self) -> float:
@@ -488,7 +491,9 @@ class Group:
             return
         if cause != "unstarted":
             self.resume(member, runs, attempt, generation)
-        else:  # A turn passes only when an event starts.
+        elif self._turn != self._former_turn:  # A turn passes only when an event starts.
+            self.pool.returned += 1
+            self.pool.note_backlog(self.host.wake, has_events=True)
             self._turn = self._former_turn
             self.wait_for_members()
         now_ms = self.host.clock.now_ms()

@@ -38,8 +38,8 @@ class Pool:
         #: The callbacks of the partitions that wait for a member with capacity, each with the number
         #: of its turn, and the time since when its next event has waited.
         self._waiting: dict[Callable[[], None], tuple[int, float]] = {}
-        #: The number of the latest turn.
-        self.turns = 0
+        #: The number of the latest turn, and how many turns were given back.
+        self.turns = self.returned = 0
         #: The callbacks of those that have events to send, and of the members without windows, which
         #: hand their buffers back only for a member that asks.
         self._backlog: set[Callable[[], None]] = set()
@@ -102,7 +102,7 @@ class Pool:
         if self._waiting:
             waiting, self._waiting = self._waiting, {}
             line = sorted(waiting, key=waiting.__getitem__)
-            if self.delivered % 3 == 1:
+            if (self.delivered - self.returned) % 3 == 1:
                 oldest = min(line, key=lambda wake: waiting[wake][1])
                 if waiting[oldest][1] + _OLDER_MS < waiting[line[0]][1]:
                     oldest()
@@ -118,16 +118,17 @@ class Pool:
         self._waiting.pop(wake, None)
         self.note_backlog(wake, has_events=False)
 
-    def note_backlog(self, wake: Callable[[], None], *, has_events: bool) -> None:
-        """Note whether a partition's events wait, so that workers ask only where some do."""
+    def note_backlog(self, wake: Callable[[], None], *, has_events: bool) -> bool:
+        """Note whether a partition's events wait, and return whether that is news."""
         if has_events == (wake in self._backlog):
-            return
+            return False
         had_events = bool(self._backlog)
         (self._backlog.add if has_events else self._backlog.discard)(wake)
         if had_events != bool(self._backlog):
             misled = self._told[had_events].values()
             for member in list(islice(misled, _TOLD_AT_ONCE if had_events else None)):
                 self._tell(member)
+        return True
 
     def _tell(self, member: Member) -> None:
         has_events = bool(self._backlog)

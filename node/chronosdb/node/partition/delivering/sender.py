@@ -94,8 +94,7 @@ class Sender:
         while group.queue.has_work(end, now) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
             if member is None:
-                group.pool.note_backlog(group.host.wake, has_events=True)
-                group.wait_for_members()
+                group.wait_for_members(has_events=True)
                 return False
             limit = min(step, group.capacity(member))
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
