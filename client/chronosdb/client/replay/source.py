@@ -168,6 +168,11 @@ class Source:
             accepted = False
             with suppress(ChronosError), anyio.move_on_after(_FOLLOWER_TIMEOUT_S):
                 connection = await cluster.node(address)
+                if (
+                    connection.welcome.relayed_by
+                ):  # It would burden the entry node, perhaps the leader.
+                    self._tried.add(address)
+                    continue
                 try:
                     reply = self.send_request(connection, ahead=True, committed=located.committed)
                     await reply.wait(m.ReplayOpened)
