@@ -297,3 +297,14 @@ async def test_a_workers_status_lists_the_partitions_out_of_its_reach(clock):
             await trio.sleep(5)
             assert worker.status().unreachable == ()
             worker.stop()
+
+
+async def test_the_entry_node_drops_a_stalled_relay_when_it_needs_the_memory(three):
+    partition = three.any.view.topics["t"].leaders.index("n2")
+    client = await visit_node(three["n1"], "n2")
+    await client.publish(event("m", payload=bytes(500_000)), partition=partition)
+    output = three["n1"].node.output
+    output.used += output.limit
+    await client.subscribe()
+    await trio.sleep(4)
+    assert relayed(three) == 0

@@ -171,8 +171,8 @@ class Budget:
             if self.used <= self.limit // 2:
                 break
             self.evictions += 1
-            share.close()
             share.evict()
+            share.close()
         if stalled and since_s >= self._log_at_s:
             self._log_at_s = since_s + _LOG_S
             logger.warning(
