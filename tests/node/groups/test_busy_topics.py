@@ -85,6 +85,20 @@ async def test_an_idle_topic_is_asked_only_once_it_has_an_event(node, db, monkey
         assert "lone" in fleet.starts
 
 
+async def test_a_buffered_event_waits_while_an_urgent_one_is_fetched(node, db):
+    await db.create_topic("urgent")
+    await db.publish("urgent", "200", message_id="long")
+    async with fleet_of(node) as fleet:
+        await fleet.add("urgent")
+        await trio.sleep(1)
+        await fleet.add("urgent", "t")
+        await db.publish_many("t", jobs([2] * 5))
+        await trio.sleep(1)
+        await db.publish("urgent", "0", message_id="lone")
+        await trio.sleep(2)
+        assert list(fleet.starts) == ["long", "0", "lone", "1"]
+
+
 async def test_a_handler_at_its_own_concurrency_leaves_the_other_slots_in_use(node, db):
     await db.create_topic("urgent")
     async with fleet_of(node) as fleet, node.library() as other:
