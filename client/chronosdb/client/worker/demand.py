@@ -37,6 +37,8 @@ _FORGET: Final = 32
 #: A handler that has made none of those calls waits for its nodes to say that they have events, until
 #: the worker has been quiet for this long.
 _CALM_S: Final = 3.0
+#: Of very quick calls, only one in this many is counted, which still shows that they are not slow.
+_STRIDE: Final = 16
 
 
 class _Pace:
@@ -83,6 +85,8 @@ class _Share:
     when_used: int = -_FORGET
     #: Whether it may set windows.
     applies: bool = False
+    #: `Intake.asked` at the last tick.
+    asked: int = 0
 
     @property
     def is_taking(self) -> bool:
@@ -155,6 +159,7 @@ class Demand:
 
     def _tick(self) -> bool:
         """Find the slow handlers, and return whether the next tick could change anything."""
+        had_slow = self._has_slow
         is_active = self._has_slow = False
         for level in self._levels.values():
             pace = level.pace
@@ -168,6 +173,9 @@ class Demand:
             for share in level.shares:
                 inbox = share.inbox
                 own = share.pace
+                is_racing = share.intake.asked - share.asked > 8 * _STRIDE * pace.slots
+                share.intake.stride = _STRIDE if is_racing and not had_slow else 1
+                share.asked = share.intake.asked
                 is_busy = not share.intake.waiting and own.within(_SLOW_S) < own.slots
                 is_quick = pace.ended >= share.when_slow + max(_FORGET, 4 * own.slots)
                 if share.applies and (is_slow or is_busy):
@@ -179,6 +187,7 @@ class Demand:
                     self._has_slow = True
                     if self._is_calm or not inbox.is_shut:
                         self._changed.fire()
+                is_active |= is_racing
                 if share.applies and not inbox.is_shut:
                     is_active = is_active or is_recent or share.windows.is_asking
         if self._has_slow:

@@ -35,7 +35,8 @@ class Intake:
         self._receiving = self._waking = False
         #: The number of tasks that wait for an event, and how often any has asked for one.
         self.waiting = self.asked = 0
-        #: Called whenever a task begins to wait, and when one has got its event.
+        #: These are called for one in `stride` events: when a task begins to wait, and has got it.
+        self.stride = 1
         self.on_free: Callable[[], None] = lambda: None
         self.on_start: Callable[[], None] = lambda: None
 
@@ -45,7 +46,8 @@ class Intake:
     async def __anext__(self) -> Delivery:
         self.waiting += 1
         self.asked += 1
-        self.on_free()
+        if is_reported := not self.asked % self.stride:
+            self.on_free()
         try:
             while self._receiving:
                 await self._park()
@@ -57,7 +59,8 @@ class Intake:
                 self._receiving = False
         finally:
             self.waiting -= 1
-            self.on_start()
+            if is_reported or self.stride == 1:
+                self.on_start()
             if self._parked and not (self._waking or self._receiving):
                 self._waking = True
                 turn, _ = self._parked.popitem()
