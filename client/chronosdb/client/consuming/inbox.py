@@ -37,6 +37,43 @@ class Inbox:
     starting an event: it may need an announcement to the node first, or have to run alone.
     """
 
+    # CPython reads attributes more slowly from a dictionary with 30 or more.
+    __slots__ = (
+        "__weakref__",
+        "_alone_until_s",
+        "_changed",
+        "_chunks",
+        "_failure",
+        "_isolated",
+        "_isolated_changed",
+        "_isolation",
+        "_lease_s",
+        "_moved",
+        "_offers",
+        "_shortened",
+        "_slots",
+        "_unserved",
+        "_watcher",
+        "activity",
+        "announcing",
+        "closing",
+        "credits",
+        "ended",
+        "has_free_slot",
+        "is_dormant",
+        "is_shut",
+        "leases",
+        "may_put_off",
+        "maybe_idle",
+        "on_freed",
+        "on_sharing",
+        "outdated",
+        "refusals",
+        "stop_requested",
+        "uncounted_s",
+        "waiting",
+    )
+
     def __init__(
         self,
         capacity: int,

@@ -190,8 +190,10 @@ class Consumer:
     ) -> Awaitable[None] | None:
         """Report a call, and do what `ACTIONS` says. Return the rest of that for a failed call."""
         action = ACTIONS[slot.cause][slot.ending]
-        if action != "nack" and not event.settled:
-            (event.ack_nowait if action == "ack" else event.release)()
+        if action == "ack" and not event.settled:
+            event.ack_nowait()
+        elif action == "release" and not event.settled:
+            event.release()
         if self._on_call is not None and (outcome := _outcome(slot, event)):
             context.run(self._report, event, started_s, outcome)
         if slot.ending is CUT_SHORT:
