@@ -119,10 +119,10 @@ async def test_an_older_worker_gets_few_events_of_a_fair_group_until_it_is_idle(
 
 
 def test_a_member_that_announces_nothing_takes_bounded_memory():
-    unstarted = Unstarted(1, dict)
+    unstarted = Unstarted(1)
     frame = m.Deliver(1, 0, 0, 0, *[memoryview(b"")] * 5)
     for _ in range(1000):
-        unstarted.add(frame, 100)
+        unstarted.add(frame, 100, dict)
     assert len(unstarted._frames) < 100
 
 

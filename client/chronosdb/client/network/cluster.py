@@ -120,7 +120,8 @@ class Cluster:
                         return connection
         raise Conflict(
             f"{request.feature} needs feature level {request.level}, and no reachable node supports"
-            " it: upgrade ChronosDB on the nodes"
+            " it: upgrade ChronosDB on the nodes",
+            details={"feature_level": request.level},
         )
 
     async def delete(self, request: m.Request[m.Done]) -> str:

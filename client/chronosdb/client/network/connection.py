@@ -249,7 +249,8 @@ class Connection:
         if level > self.welcome.feature_level:
             raise Conflict(
                 f"{feature} needs feature level {level}, which this node does not"
-                " support: upgrade ChronosDB on the nodes"
+                " support: upgrade ChronosDB on the nodes",
+                details={"feature_level": level},
             )
 
     def _encode(self, message: m.Message) -> bytes:
