@@ -6,6 +6,7 @@ from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.members import Member
 from tests.ideal.comparing import compare, delivery_figure, turn_figures
 from tests.ideal.model import TurnQueue, run_ideal
+from tests.ideal.real import run_real
 from tests.ideal.workloads import Event, Topic, Workload
 
 
@@ -65,6 +66,14 @@ def test_only_a_full_buffer_may_serve_one_line_after_another(workers, options, d
 
 def test_two_deliveries_for_each_start_are_rejected():
     assert delivery_figure([range(20)], range(20)).share > 1
+
+
+@pytest.mark.long
+def test_an_idle_worker_starts_timers_of_one_moment_by_priority():
+    topics = [topic(f"t{n}", range(10), 0.1, priority=n, partitions=3) for n in range(3)]
+    starts_s, *_ = run_real(Workload(1, 1, topics, nodes=3, detours_s=(0, 0.001, 0.002)), 20)
+    for low_s, middle_s, high_s in zip(*starts_s, strict=True):
+        assert high_s < middle_s < low_s
 
 
 def lone_urgent_events():

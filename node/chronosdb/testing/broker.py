@@ -117,6 +117,7 @@ class Broker:
             random.random,
             self._threads.wait,
             lambda: ("testing", 0),
+            gather_s=0,
         )
         async with connect(
             "broker:9000",

@@ -63,6 +63,14 @@ async def test_a_backlog_runs_in_order_of_priority_within_the_limit(db, concurre
     assert calls.most == concurrency
 
 
+async def test_advancing_to_a_due_time_starts_a_less_urgent_event(chronos_broker, db):
+    calls = Calls(1)
+    async with calls.worker.running(db):
+        await db.publish("low", "0", meta={"topic": "low"}, after=1)
+        await chronos_broker.advance(seconds=1)
+        assert calls.started == ["low"]
+
+
 async def test_equal_priorities_take_turns(db):
     calls = Calls(1)
     async with calls.worker.running(db):

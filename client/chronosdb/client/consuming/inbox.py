@@ -153,6 +153,14 @@ class Inbox:
         is_behind = self._moved or any(map(Chunk.waits_for_slot, self.leases))
         return not is_behind and self.has_free_slot()
 
+    def has_new_timer(self, within_ms: int) -> bool:
+        """Tell whether the next event has waited for its due time, and was sent soon after that."""
+        if not self._chunks:
+            return False
+        chunk = self._chunks[0]
+        since_ms = max(chunk.published[chunk.handed], chunk.sent_ms - within_ms)
+        return chunk.batch.due[chunk.handed] > since_ms
+
     def outdate_windows(self) -> None:
         """Have the worker look at its windows again, if it sets any."""
         self.is_shut = self.is_dormant = False

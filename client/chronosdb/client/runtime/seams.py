@@ -74,6 +74,9 @@ class Seams:
     process: Callable[[], tuple[str, int]] = _this_process
     #: Grows by the time that the monotonic clock misses, as it does while the machine is suspended.
     uncounted_s: Callable[[], float] = system_uncounted_s
+    #: Timers of the same moment arrive one after another, so an idle worker waits this long for a
+    #: more urgent one. It must be 0 if virtual time stops at an event's due time.
+    gather_s: float = 0.003
 
 
 def resolve_host(host: str) -> list[str]:

@@ -74,7 +74,7 @@ class Supervisor:
         task_per_call: bool,
     ) -> None:
         self._task_per_call = task_per_call
-        self._turns = None if concurrency is None else Turns(concurrency)
+        self._turns = None if concurrency is None else Turns(concurrency, db._seams.gather_s)  # noqa: SLF001
         self._events_left = max_events
         self._on_call = on_call
         self._consumers: list[Consumer] = []

@@ -25,13 +25,16 @@ from chronosdb.client.worker.handler import Handler
 #: How long a lane waits before it tries again to take a buffered event that could not start, such
 #: as one that must run alone.
 _BLOCKED_S: Final = 0.05
+#: If a timer's event is sent this late, those of the same moment have arrived already.
+_LATE_MS: Final = 50
 
 
 class Turns:
     """The state that all lanes share: the number of free turns, and the line for them."""
 
-    def __init__(self, limit: int) -> None:
+    def __init__(self, limit: int, gather_s: float) -> None:
         self.limit = self.free = limit
+        self.gather_s = gather_s
         #: The lanes that have a buffered event, with their places.
         self.line: dict[HandlerLane, tuple[int, int]] = {}
         self.numbers = count()
@@ -66,11 +69,14 @@ class HandlerLane:
         turns = self._turns
         inbox = self._inbox
         while True:
+            was_empty = not inbox.credits.buffered
             if self not in turns.line:
                 while not (inbox.credits.buffered or inbox.closed):
                     await inbox.wait()
                 self._join_line()
             try:
+                if was_empty and turns.gather_s and self._may_be_outranked():
+                    await anyio.sleep(turns.gather_s)
                 event = await self._take() if await self._wait_for_turn() else None
             finally:
                 del turns.line[self]
@@ -101,6 +107,13 @@ class HandlerLane:
             for lane in self._turns.lanes:
                 if not lane._inbox.is_shut:  # noqa: SLF001
                     lane._inbox.maybe_idle.set()  # noqa: SLF001
+
+    def _may_be_outranked(self) -> bool:
+        """Tell whether the worker is idle, and a more urgent timer may have fired with this lane's."""
+        turns = self._turns
+        if turns.free < turns.limit or not self._inbox.has_new_timer(_LATE_MS):
+            return False
+        return any(lane._handler.priority > self._handler.priority for lane in turns.lanes)  # noqa: SLF001
 
     async def _wait_for_turn(self) -> bool:
         """Wait until this lane is first in line and a turn is free, or the subscription closes.
