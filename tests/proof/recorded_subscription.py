@@ -28,25 +28,25 @@ class RecordedSubscription:
     def _record_returns(self) -> None:
         """Record the events that the client returns unread, which no public call shows."""
         inbox = self._inner._inbox
-        release = inbox.release
-        release_from = inbox._release_from
 
         def saw(chunk, indices):
             if positions := [chunk.positions[index] for index in indices]:
                 seen = {**self._place, "partition": chunk.partition, "position": positions}
                 self._db.recorder.saw("returned", seen, self._member)
 
-        def recorded_release(chunk, indices, cause):
-            if cause == "unstarted":
-                saw(chunk, indices := list(indices))
-            release(chunk, indices, cause)
+        class RecordedInbox(type(inbox)):
+            __slots__ = ()
 
-        def recorded_release_from(chunk, start):
-            saw(chunk, range(start, chunk.end))
-            release_from(chunk, start)
+            def release(self, chunk, indices, cause):
+                if cause == "unstarted":
+                    saw(chunk, indices := list(indices))
+                super().release(chunk, indices, cause)
 
-        inbox.release = recorded_release
-        inbox._release_from = recorded_release_from
+            def _release_from(self, chunk, start):
+                saw(chunk, range(start, chunk.end))
+                super()._release_from(chunk, start)
+
+        inbox.__class__ = RecordedInbox
 
     def __aiter__(self) -> Self:
         return self
