@@ -191,10 +191,6 @@ class Chunk:
             self.attempts = memoryview(bytearray(self.attempts)).cast("H")
         self.attempts[index] = attempt
 
-    def is_open(self) -> bool:
-        """Return whether any event still awaits an ack or nack."""
-        return OPEN in self.marks
-
     def held(self) -> list[int]:
         """Return the indices of the events that the application has and has not settled."""
         marks = self.marks[: self.handed]
@@ -265,6 +261,10 @@ class Slice(msgspec.Struct, frozen=True):
         Return the number of events that were still waiting for an ack or nack.
         """
         marks = self.chunk.marks
+        if self.stop - self.start == 1:  # Each job comes here, and slicing is slow.
+            was_open = marks[self.start] == OPEN
+            marks[self.start] = SETTLED
+            return 1 if was_open else 0
         newly = marks.count(OPEN, self.start, self.stop)
         marks[self.start : self.stop] = b"\x01" * (self.stop - self.start)
         return newly

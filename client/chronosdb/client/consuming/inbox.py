@@ -381,7 +381,8 @@ class Inbox:
         taken: list[Slice] = []
         while limit and self._chunks and self._isolated is None:
             chunk = self._chunks[0]
-            start, stop = chunk.handed, min(chunk.handed + limit, chunk.end)
+            start = chunk.handed
+            stop = start + 1 if limit == 1 else min(start + limit, chunk.end)
             # The leases ran out without renewal, as when the event loop was blocked.
             if self.leases.buffer_expired(chunk, now_s):
                 self._truncate(chunk, start)

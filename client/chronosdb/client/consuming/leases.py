@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import Chunk
+from chronosdb.client.consuming.chunk import OPEN, Chunk
 from chronosdb.client.consuming.runs import Run, runs_of
 
 #: Lease checks per ack timeout. More checks tolerate longer stalls of the event loop.
@@ -99,7 +99,7 @@ class Leases:
 
     def check(self, chunk: Chunk) -> None:
         """Check whether a batch still awaits any ack or nack; if not, forget its ack deadline."""
-        if not chunk.is_open():
+        if OPEN not in chunk.marks:
             self._by_chunk.pop(chunk, None)
             self.orphans.discard(chunk)
 
@@ -158,7 +158,8 @@ class Leases:
         """Record that the application took buffered events, which keep their ack deadline."""
         lease = self._by_chunk[chunk]
         lease.taken_s = now_s
-        lease.held_until_s = max(lease.held_until_s, lease.buffered_until_s)
+        if lease.held_until_s < lease.buffered_until_s:  # noqa: PLR1730 - faster than `max`
+            lease.held_until_s = lease.buffered_until_s
 
     def buffer_expired(self, chunk: Chunk, now_s: float) -> bool:
         """Tell whether the ack deadline of a batch's buffered events has passed."""
