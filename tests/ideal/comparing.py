@@ -9,7 +9,7 @@ from random import Random
 from statistics import fmean
 from typing import NamedTuple
 
-from tests.ideal.model import TurnQueue, run_ideal
+from tests.ideal.model import TurnQueue, run_ideal, turns_below
 from tests.ideal.real import run_real
 from tests.ideal.turns import has_full_buffers, longest_turns_s
 from tests.ideal.workloads import LONGEST_S, draw, draw_busy
@@ -63,10 +63,25 @@ def compare(workload):
     starts_s = [[limit_s if at_s is None else at_s for at_s in own] for own in starts_s]
     owners = [[workload.workers - 1 if one is None else one for one in own] for own in owners]
     return [
-        *_figures(workload, starts_s, run_ideal(workload, owners)),
+        *wait_figures(workload, starts_s, owners),
         *turn_figures(workload, starts_s, run_ideal(workload, owners, kind=TurnQueue)),
         delivery_figure(starts_s, wasted_s),
     ]
+
+
+def wait_figures(workload, real_s, owners):
+    """Compare the total time, and the waits of each priority.
+
+    The order among less urgent topics of equal priority decides when their long jobs fill all slots.
+    They may go by age or take turns, so the longer of those two ideal waits counts.
+    """
+    for figure in _figures(workload, real_s, run_ideal(workload, owners)):
+        name, priority, _, ideal_s = figure
+        lower = [t.priority for t in workload.topics if name != "total" and t.priority < priority]
+        if len(set(lower)) < len(lower):
+            in_turns_s = run_ideal(workload, owners, kind=turns_below(priority))
+            ideal_s = max(ideal_s, _measures(workload, in_turns_s)[name, priority])
+        yield figure._replace(ideal_s=ideal_s)
 
 
 def turn_figures(workload, real_s, ideal_s):

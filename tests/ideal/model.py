@@ -104,6 +104,11 @@ class TurnQueue(_Queue):
         return super().start(number, now_s, worker)
 
 
+def turns_below(priority):
+    """Return a `kind` of queue in which only the less urgent topics take turns."""
+    return lambda topic, owners: (TurnQueue if topic.priority < priority else _Queue)(topic, owners)
+
+
 def run_ideal(workload, owners, shuffle=None, kind=_Queue):
     """Return when each event of each topic starts. `owners` has the worker of each, by topic.
 

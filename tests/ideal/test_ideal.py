@@ -4,7 +4,7 @@ import pytest
 
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.members import Member
-from tests.ideal.comparing import compare, delivery_figure, turn_figures
+from tests.ideal.comparing import compare, delivery_figure, turn_figures, wait_figures
 from tests.ideal.model import TurnQueue, run_ideal
 from tests.ideal.real import run_real
 from tests.ideal.workloads import Event, Topic, Workload
@@ -62,6 +62,20 @@ def test_only_a_full_buffer_may_serve_one_line_after_another(workers, options, d
     real_s = [[delay_s + order.index(n) // workers for n in range(60)]]
     figures = turn_figures(workload, real_s, run_ideal(workload, [[0] * 60], kind=TurnQueue))
     assert [one.name for one in figures if one.share > 1] == rejected
+
+
+@pytest.mark.parametrize(
+    ("real_s", "rejected"),
+    [
+        pytest.param([[0, 5, 6, 7], [0, 5, 6, 7], [5]], [], id="all slots are taken"),
+        pytest.param([[0, 5, 6, 7], [0, 5, 6, 7], [7]], ["mean"], id="it is passed over"),
+    ],
+)
+def test_an_urgent_event_may_wait_for_long_jobs_that_coincide_by_turns(real_s, rejected):
+    topics = [Topic(name, [Event(0)] * 4, [5, 1, 1, 1]) for name in "ab"]
+    workload = Workload(1, 2, [*topics, topic("urgent", [1], 0, priority=1)])
+    figures = wait_figures(workload, real_s, [[0] * 4, [0] * 4, [0]])
+    assert [one.name for one in figures if one.subject == 1 and one.share > 1] == rejected
 
 
 def test_two_deliveries_for_each_start_are_rejected():
