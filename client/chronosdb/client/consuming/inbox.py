@@ -7,6 +7,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import InitVar, dataclass, field
 
 import anyio
 
@@ -29,6 +30,7 @@ from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.consuming import RUNS_ALONE
 
 
+@dataclass(slots=True, weakref_slot=True, eq=False, repr=False)
 class Inbox:
     """A subscription's buffer of deliveries from all nodes, with their credits and leases.
 
@@ -37,106 +39,68 @@ class Inbox:
     starting an event: it may need an announcement to the node first, or have to run alone.
     """
 
-    # CPython reads attributes more slowly from a dictionary with 30 or more.
-    __slots__ = (
-        "__weakref__",
-        "_alone_until_s",
-        "_changed",
-        "_chunks",
-        "_failure",
-        "_isolated",
-        "_isolated_changed",
-        "_isolation",
-        "_lease_s",
-        "_moved",
-        "_offers",
-        "_shortened",
-        "_slots",
-        "_unserved",
-        "_watcher",
-        "activity",
-        "announcing",
-        "closing",
-        "credits",
-        "ended",
-        "has_free_slot",
-        "is_dormant",
-        "is_shut",
-        "leases",
-        "may_put_off",
-        "maybe_idle",
-        "on_freed",
-        "on_sharing",
-        "outdated",
-        "refusals",
-        "stop_requested",
-        "uncounted_s",
-        "waiting",
-    )
+    capacity: InitVar[int]
+    max_runtime_s: InitVar[float | None] = None
+    _isolation: IsolationLock = field(default_factory=IsolationLock)
+    #: How many events the application works on at once; 0 if it does not say.
+    _slots: int = 0
+    uncounted_s: Callable[[], float] = system_uncounted_s
+    #: Fires when an announcement of starts is prepared. `Membership._watch_starts` then watches
+    #: it.
+    announcing: Signal = field(default_factory=Signal)
+    #: Tells whether an application that waits for an event could also start it.
+    has_free_slot: Callable[[], bool] = lambda: True
+    credits: Credits = field(init=False)
+    leases: Leases = field(init=False)
+    activity: ActivityTracker = field(default_factory=ActivityTracker)
+    #: The buffer. Invariant: each chunk has an event that is not handed out yet, and such
+    #: events total `credits.buffered`.
+    _chunks: deque[Chunk] = field(default_factory=deque)
+    #: Set when the application wants no more events. It can still settle those that it has.
+    closing: ThreadSafeFlag = field(default_factory=ThreadSafeFlag)
+    #: Set when deliveries end. `_failure` is the cause, or None if the application left.
+    ended: bool = False
+    _failure: ChronosError | None = None
+    #: Fires when deliveries arrive, become available or end.
+    _changed: Signal = field(default_factory=Signal)
+    #: The ack timeout of the latest deliveries.
+    _lease_s: float = 0.0
+    #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
+    _shortened: Signal = field(default_factory=Signal)
+    #: The number of application tasks that wait for an event, plus 1 if `_watcher` is set.
+    waiting: int = 0
+    _watcher: Callable[[], object] | None = None
+    #: Whether the application found no event when it last asked. It may poll instead of waiting.
+    _unserved: bool = False
+    #: Set when the nodes may need to be told that the application is idle.
+    maybe_idle: anyio.Event = field(default_factory=anyio.Event)
+    #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
+    _isolated: Slice | None = None
+    _isolated_changed: Signal = field(default_factory=Signal)
+    #: When other events may start beside it.
+    _alone_until_s: float = math.inf
+    #: The chunks with movable events that have moved, which the application may not know yet.
+    _moved: set[Chunk] = field(default_factory=set)
+    refusals: Refusals = field(default_factory=Refusals)
+    #: Fires when the stop of some events has been requested.
+    stop_requested: Signal = field(default_factory=Signal)
+    #: Called when credits became free without an action of the application, to grant them
+    #: again.
+    on_freed: Callable[[], None] = lambda: None
+    #: While a worker sets windows: fires when they may be out of date.
+    outdated: Signal | None = None
+    #: Called when the nodes change, or one says whether the group has other members.
+    on_sharing: Callable[[], None] = lambda: None
+    #: Whether the windows are all closed and the buffer is empty, and whether no node has events either.
+    is_shut: bool = False
+    is_dormant: bool = False
+    #: Whether an event that must run alone may be handed back. Later ones then overtake it.
+    may_put_off: bool = False
+    _offers: Offers = field(default_factory=Offers)
 
-    def __init__(
-        self,
-        capacity: int,
-        max_runtime_s: float | None = None,
-        isolation: IsolationLock | None = None,
-        slots: int = 0,
-        uncounted_s: Callable[[], float] = system_uncounted_s,
-    ) -> None:
-        self.uncounted_s = uncounted_s
-        #: How many events the application works on at once; 0 if it does not say.
-        self._slots = slots
-        #: Fires when an announcement of starts is prepared. `Membership._watch_starts` then watches
-        #: it.
-        self.announcing = Signal()
-        #: Tells whether an application that waits for an event could also start it.
-        self.has_free_slot: Callable[[], bool] = lambda: True
+    def __post_init__(self, capacity: int, max_runtime_s: float | None) -> None:
         self.credits = Credits(capacity)
         self.leases = Leases(max_runtime_s)
-        self.activity = ActivityTracker()
-        #: The buffer. Invariant: each chunk has an event that is not handed out yet, and such
-        #: events total `credits.buffered`.
-        self._chunks: deque[Chunk] = deque()
-        #: Set when the application wants no more events. It can still settle those that it has.
-        self.closing = ThreadSafeFlag()
-        #: Set when deliveries end. `_failure` is the cause, or None if the application left.
-        self.ended = False
-        self._failure: ChronosError | None = None
-        #: Set and replaced when deliveries arrive, become available or end.
-        self._changed = anyio.Event()
-        #: The ack timeout of the latest deliveries.
-        self._lease_s = 0.0
-        #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
-        self._shortened = Signal()
-        #: The number of application tasks that wait for an event, plus 1 if `_watcher` is set.
-        self.waiting = 0
-        self._watcher: Callable[[], object] | None = None
-        #: Whether the application found no event when it last asked. It may poll instead of waiting.
-        self._unserved = False
-        #: Set when the nodes may need to be told that the application is idle.
-        self.maybe_idle = anyio.Event()
-        self._isolation = isolation or IsolationLock()
-        #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
-        self._isolated: Slice | None = None
-        self._isolated_changed = Signal()
-        #: When other events may start beside it.
-        self._alone_until_s = math.inf
-        #: The chunks with movable events that have moved, which the application may not know yet.
-        self._moved: set[Chunk] = set()
-        self.refusals = Refusals()
-        #: Fires when the stop of some events has been requested.
-        self.stop_requested = Signal()
-        #: Called when credits became free without an action of the application, to grant them
-        #: again.
-        self.on_freed: Callable[[], None] = lambda: None
-        #: While a worker sets windows: fires when they may be out of date.
-        self.outdated: Signal | None = None
-        #: Called when the nodes change, or one says whether the group has other members.
-        self.on_sharing: Callable[[], None] = lambda: None
-        #: Whether the windows are all closed and the buffer is empty, and whether no node has events either.
-        self.is_shut = self.is_dormant = False
-        #: Whether an event that must run alone may be handed back. Later ones then overtake it.
-        self.may_put_off = False
-        self._offers = Offers()
 
     @property
     def closed(self) -> bool:
@@ -208,14 +172,10 @@ class Inbox:
         self.announcing.fire()
         return True
 
-    def starts_ready(self) -> None:
-        """Wake the tasks that wait to take an event, because more events may start now."""
-        self._notify()
-
     def defer(self, starts: Starts) -> None:
         """Move the events of a node that does not answer to the back of the buffer."""
         self._chunks = deque(sorted(self._chunks, key=lambda chunk: chunk.starts is starts))
-        self._notify()
+        self.notify()
         self.outdate_windows()
 
     async def changed(self) -> None:
@@ -250,7 +210,7 @@ class Inbox:
             kept = min(keep, chunk.end - chunk.handed)
             keep -= kept
             self._release_from(chunk, chunk.handed + kept)
-        self._notify()
+        self.notify()
         self.on_freed()
 
     def share(self, partition: int, *, keep_half: bool) -> None:
@@ -324,7 +284,7 @@ class Inbox:
         self._end_isolation()
         for chunk in list(self._chunks):
             self.drop(chunk.account)
-        self._notify()
+        self.notify()
 
     def receive(self, chunk: Chunk) -> None:
         """Add a batch of events received from a node to the buffer.
@@ -340,7 +300,7 @@ class Inbox:
         self.leases.begin(chunk, chunk.attachment.connection.received_s)
         if self.closing.is_set:
             self._release_from(chunk, chunk.handed)
-        self._notify()
+        self.notify()
 
     async def wait(self) -> None:
         """Wait until `take` may have events to return, or the subscription is closed."""
@@ -348,7 +308,7 @@ class Inbox:
         # credits.
         if self.leases.stale:
             self.leases.stale = False
-            self._notify()
+            self.notify()
         self.maybe_idle.set()
         self.waiting += 1
         try:
@@ -368,7 +328,7 @@ class Inbox:
         self.maybe_idle.set()
         if ready or self.leases.stale:
             self.leases.stale = False
-            self._notify()
+            self.notify()
 
     def take(self, limit: int, now_s: float, *, reserves: bool = False) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries that may be started now.
@@ -432,14 +392,14 @@ class Inbox:
                 if anyio.current_time() >= self._alone_until_s:
                     self._end_isolation()
                     self.maybe_idle.set()
-                    self._notify()
+                    self.notify()
                 with anyio.CancelScope(deadline=self._alone_until_s):
                     await self._isolated_changed.wait()
             # The ack must reach the node before another event can crash this process.
             with suppress(ChronosError):
                 await self._isolated.chunk.attachment.connection.send_request(m.Ping).wait(m.Pong)
             self._end_isolation()
-            self._notify()
+            self.notify()
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
         """Record that the application extended an event's ack deadline to the time `until_s`."""
@@ -503,7 +463,7 @@ class Inbox:
         index = chunk.needs.find(RUNS_ALONE, start, stop)
         if index != start:
             return stop if index < 0 else index
-        if self.credits.held or not self._isolation.try_acquire(self._notify):
+        if self.credits.held or not self._isolation.try_acquire(self.notify):
             return start
         self._isolated = Slice(chunk, start, start + 1)
         return start + 1
@@ -548,7 +508,7 @@ class Inbox:
             chunk.attachment.free(chunk.nbytes)
         self.credits.hand_out(chunk.account, count)
         self._free(chunk, count)
-        self._notify()  # An event that waited to run alone may have blocked the buffer.
+        self.notify()  # An event that waited to run alone may have blocked the buffer.
 
     def _free(self, chunk: Chunk, count: int) -> None:
         """Free the credits of `count` events that have left the buffer and are no longer open."""
@@ -560,12 +520,11 @@ class Inbox:
             if self._isolated is not None:
                 self._isolated_changed.fire()
             elif self.waiting and self._chunks:  # An event waits to run alone.
-                self._notify()
+                self.notify()
 
-    def _notify(self) -> None:
+    def notify(self) -> None:
         """Wake all tasks that wait on this inbox, and call the `watch` callback if there is one."""
-        self._changed.set()
-        self._changed = anyio.Event()
+        self._changed.fire()
         if self._watcher is not None:
             watcher, self._watcher = self._watcher, None
             self.waiting -= 1

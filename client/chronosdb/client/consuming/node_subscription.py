@@ -190,11 +190,9 @@ class NodeSubscription:
         elif isinstance(message, m.Inquire):
             self._answer(attachment, message)
         elif isinstance(message, m.Reclaim):
-            attachment.idle = False
             # In an ordered group, the partition has moved to another member.
             self._inbox.share(message.partition, keep_half=self._options.mode != "ordered")
-            self._inbox.maybe_idle.set()
-            self.return_credits()
+            self._note_returned(attachment)
         else:
             # This is `AskLeases`, so the node leads the partition. Note that, because acks go to
             # the cached leader, and a client that was disconnected has missed the notice of the
@@ -213,7 +211,7 @@ class NodeSubscription:
         connection = attachment.connection
         if self._options.slots and connection.welcome.feature_level >= m.Starting.level:
             attachment.starts = Starts(
-                connection, self._number, attachment.clock, self._inbox.starts_ready
+                connection, self._number, attachment.clock, self._inbox.notify
             )
         # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
@@ -243,19 +241,21 @@ class NodeSubscription:
     def _drop_taken_back(self, attachment: Attachment, first: int) -> None:
         """Drop the events that the node took back from this silent consumer, and confirm it."""
         if attachment.starts is not None:
-            attachment.idle = False
             self._inbox.drop_from(attachment.starts, first)
             attachment.starts.confirm_taken_back()
-            self._inbox.maybe_idle.set()
-            self.return_credits()
+            self._note_returned(attachment)
+
+    def _note_returned(self, attachment: Attachment) -> None:
+        """Ask for events again, after some have gone back to the node."""
+        attachment.idle = False
+        self._inbox.maybe_idle.set()
+        self.return_credits()
 
     def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
         """Tell the node which events have not started, after releasing them if it asks for that."""
         if inquiry.release:
-            attachment.idle = False
             self._inbox.recall(inquiry.partition)
-            self._inbox.maybe_idle.set()
-            self.return_credits()
+            self._note_returned(attachment)
         buffered = self._inbox.unstarted(self.account, inquiry.partition)
         now_s = attachment.connection.received_s
         running = [] if inquiry.release else self._inbox.running(inquiry.partition, now_s, MAX_RUNS)
