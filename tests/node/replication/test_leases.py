@@ -61,6 +61,23 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
     assert len(sent) > 1
 
 
+async def test_a_release_to_a_stopping_leader_leaves_no_backlog_in_the_pool(two) -> None:
+    leader = await two.leader()
+    await await_callback(partial(leader.create_group, "g", "earliest"))
+    leader.deliveries.open_group("g", RetryPolicy(ack_timeout_ms=5000))
+    request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
+    member = Subscription(1, request, "test", [].append, lambda: True, monotonic_ms=lambda: 0)
+    pool = Pool([member])
+    leader.deliveries.set_members("g", pool, joined=True)
+    await publish(leader, "one")
+    await trio.sleep(1)
+    group = leader.deliveries.group("g")
+    leader.deliveries.stop()
+    group.requeue(member, [(0, 1)], 1, cause="unstarted", generation=0)
+    had_backlog = pool.note_backlog(group.host.wake, has_events=False)
+    assert not had_backlog
+
+
 async def test_a_transfer_pauses_writes_briefly_and_needs_a_caught_up_target(three) -> None:
     leader = await three.leader()
     await publish(leader, "one")

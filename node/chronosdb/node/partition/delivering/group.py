@@ -209,6 +209,7 @@ class Group:
         """Stop waiting for the pool's members, and keeping them free for isolated events."""
         isolation.forget(self.queue, self.pool)
         self.pool.forget(self.host.wake)
+        self._turn = self._former_turn = 0
 
     def awaits_former(self) -> bool:
         """Tell whether any of the `former` members still has a lease, and forget them if not.
@@ -391,7 +392,6 @@ class Group:
             self._take_back(member, Need.ALL)
         if pool is not self.pool:
             self._leave_pool()
-            self._turn = self._former_turn = 0
         self.pool = pool
         self.owner = pool.sole if self.rules.is_ordered else None
         if self.owner is not None:  # If it falls silent, it holds up the partition without a lease.
