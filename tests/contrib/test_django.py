@@ -881,11 +881,16 @@ def test_a_failure_is_logged_once(jobs, site, config):
 
 
 @pytest.mark.long
-def test_a_task_waits_for_its_database(jobs, bare, db, tmp_path):
+@pytest.mark.parametrize("timeout", ["60", "3"])
+def test_a_task_waits_for_its_database(jobs, bare, db, tmp_path, timeout):
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "volume/db")}
-    with bare.configured(database, wait_for_databases=["default"]), bare.worker():
+    with (
+        bare.configured(database, wait_for_databases=["default"]),
+        bare.worker("--timeout", timeout),
+    ):
         result = jobs.query.enqueue()
         until(lambda: db.story(f"{bare.prefix}.default", result.id).of("django").failures)
+        assert not db.story(f"{bare.prefix}.default", result.id).of("django").failures[0].counts
         (tmp_path / "volume").mkdir()
         assert finished(result).return_value == 7
     assert result.attempts == 1

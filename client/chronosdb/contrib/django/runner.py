@@ -19,6 +19,7 @@ from chronosdb.contrib.django import databases, logs, records, spans
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
 from chronosdb.contrib.django.cancelling import CANCELLER, Interrupted, Stopped
 from chronosdb.contrib.django.current import RUNNING
+from chronosdb.contrib.django.database_wait import wait_for_databases
 from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.recurring import DECLARED_BY
 from chronosdb.contrib.django.topics import GROUP, occurrence_id
@@ -38,8 +39,6 @@ _WATCH_MAX_S: Final = 300.0
 #: again every `_OFFER_S`.
 _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
-#: The pauses after a database has not answered. Then the task returns to its queue.
-_DATABASE_WAITS_S: Final = (0, 0.1, 0.2, 0.5, 1, 1, 1, 1)
 #: The delay of a nack that is only to record a failure. The ack follows at once.
 _UNTIL_ACK_S: Final = 5.0
 #: The default of a node's `max_attempts`. A client cannot read that setting.
@@ -68,22 +67,11 @@ class Runner:
             return
         result_id = self._result_id(event)
         with self._alone(result_id), databases.fresh_connections():
-            self._wait_for_databases(event)
+            wait_for_databases(self._backend.config.wait_for_databases, event)
             with _waiting_out_outages():
                 result = self._start(event, result_id)
             if result is not None:
                 self._run(result, event)
-
-    def _wait_for_databases(self, event: SyncDelivery) -> None:
-        """Return once the databases of that option answer, or raise RetryLater."""
-        for wait_s in _DATABASE_WAITS_S:
-            reason = databases.why_unreachable(self._backend.config.wait_for_databases)
-            if reason is None:
-                return
-            if event.wait_for_stop(wait_s):
-                break
-        _log.warning("task %r waits: %r", event.message_id, reason)
-        raise RetryLater(0, str(reason), counts=False)
 
     def _result_id(self, event: SyncDelivery) -> str:
         if DECLARED_BY not in event.meta:

@@ -34,6 +34,7 @@ from chronosdb.contrib.django import databases, logs
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.cancelling import cancel_async_tasks
 from chronosdb.contrib.django.convergence import Convergence
+from chronosdb.contrib.django.database_wait import excuse_waiting
 from chronosdb.contrib.django.frameworks import project_framework
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP
@@ -140,6 +141,8 @@ class Command(BaseCommand):
                 lifespan=lifespan,
                 concurrency=options["concurrency"],
             )
+            if backend.config.wait_for_databases:
+                worker.middleware(excuse_waiting)
             if options.get("async_cancel"):
                 worker.middleware(cancel_async_tasks)
             relays = backend.config.outbox and not options["no_relay"]
