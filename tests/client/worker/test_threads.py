@@ -5,15 +5,14 @@ from __future__ import annotations
 import gc
 import threading
 import weakref
-from contextlib import AsyncExitStack, nullcontext
-from uuid import UUID
+from contextlib import nullcontext
 
 import pytest
 import trio
 from asgiref.local import Local
 from asgiref.sync import async_to_sync
 from django.core.cache import CacheHandler
-from django.http import HttpRequest
+from django.core.cache.backends.dummy import DummyCache
 from django.utils.functional import SimpleLazyObject
 
 from chronosdb.client import Worker, shared_threads
@@ -51,28 +50,36 @@ async def test_each_thread_has_one_cache_of_its_own(db, is_async):
 @pytest.mark.parametrize(
     ("make", "is_kept"),
     [
-        (Connection, True),
-        (lambda: {"eu": Connection()}, True),
+        (lambda: DummyCache("", {}), True),
+        (Connection, False),
         (lambda: "acme", False),
         (Tenant, False),
-        (lambda: UUID(int=7), False),
-        (lambda: {"tenant": 7, "span": Connection()}, False),
-        (lambda: object.__new__(HttpRequest), False),
         (lambda: SimpleLazyObject(pytest.fail), False),
-        (AsyncExitStack, False),
     ],
 )
-async def test_only_a_resource_reaches_the_next_call(db, make, is_kept):
+async def test_only_a_cache_reaches_the_next_call(db, make, is_kept):
     local = Local()
     local.value = None
     seen = []
 
     def handle(_event):
-        seen.append(local.value is not None)
+        seen.append(getattr(local, "value", None) is not None)
         local.value = make()
 
     await run_for(1, worker_of(handle), db, 2)
     assert seen == [False, is_kept]
+
+
+async def test_a_thread_critical_local_keeps_a_client(db):
+    local = Local(thread_critical=True)
+    seen = []
+
+    def handle(_event):
+        local.client = getattr(local, "client", None) or Connection()
+        seen.append(local.client)
+
+    await run_for(1, worker_of(handle), db, 2)
+    assert seen[0] is seen[1]
 
 
 async def test_what_async_middleware_sets_lasts_for_one_call(db):
@@ -100,7 +107,7 @@ async def test_locals_that_calls_create_do_not_pile_up(db):
         gc.collect()
         counts.append(len(alive))
         for _ in range(50):
-            Local().value = value = Connection()
+            Local().value = value = DummyCache("", {})
             alive.add(value)
 
     await run_for(1, worker_of(handle), db, 6)

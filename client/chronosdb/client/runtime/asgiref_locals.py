@@ -9,19 +9,11 @@ their values: a dict, or in later versions an object with `data` and `thread_id`
 
 from __future__ import annotations
 
-import datetime as dt
 import sys
 from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar, copy_context
 from copy import copy
-from enum import Enum
-from gettext import NullTranslations
-from inspect import iscoroutinefunction
-from numbers import Number
-from types import ModuleType, NoneType
 from typing import Any, Final, TypeAlias
-from uuid import UUID
 
 from chronosdb.client.runtime.threads import thread_id
 
@@ -32,15 +24,8 @@ Locals: TypeAlias = dict[ContextVar[Any], _Attributes]
 _NAME: Final = "asgiref.local"
 #: A thread with more starts afresh, because its calls must be creating `Local`s.
 _KEPT_MAX: Final = 64
-#: What threads may share. This includes Django's language, time zone, script prefix and URLconf.
-_CONSTANTS: Final = (
-    *(NoneType, str, bytes, Number, UUID, Enum, dt.date, dt.timedelta),
-    *(dt.tzinfo, NullTranslations, ModuleType, type),
-)
 _COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
-#: Django's classes that belong to one call although they may have `close`. A SQL connection is in
-#: a context variable only if it belongs to an event loop, which ends with the call.
-_DJANGO_PER_CALL: Final = frozenset({"Model", "HttpRequest", "BaseDatabaseWrapper"})
+_CACHES: Final = "django.core.cache.backends.base"
 
 
 def current_locals() -> Locals:
@@ -49,10 +34,10 @@ def current_locals() -> Locals:
 
 
 class ThreadLocals:
-    """The *resources*, such as clients, that one thread's calls have put into `Local`s.
+    """The Django caches that one thread's calls have opened.
 
-    Data, such as a language or a tenant, ends with its call. `shared` is what the calls of all
-    threads inherit, unlike what async middleware sets for one call.
+    Anything else in a `Local` ends with its call, because even a client can carry a tenant. `shared`
+    is what the calls of all threads inherit, unlike what async middleware sets for one call.
     """
 
     def __init__(self, shared: Locals) -> None:
@@ -61,7 +46,7 @@ class ThreadLocals:
         self._kept: dict[ContextVar[Any], Any] = {}
 
     def __enter__(self) -> None:
-        """Before a call: replace the shared resources in its context with the thread's own."""
+        """Before a call: hide the shared clients in its context, and add the thread's caches."""
         self._inherited = {}
         for variable, storage, attributes in _locals():
             shared = self._shared.get(variable, {})
@@ -79,17 +64,17 @@ class ThreadLocals:
             variable.set(_storage_like(storage, inherited | _attributes(storage) | of_call))
 
     def __exit__(self, *_error: object) -> None:
-        """After a call: remember its resources for the next."""
+        """After a call: remember its caches for the next."""
         self._kept = {}
         for variable, storage, attributes in _locals():
             inherited = self._inherited.get(variable, {})
-            resources = {
+            caches = {
                 name: value
                 for name, value in attributes.items()
-                if inherited.get(name) is not value and _is_resource(value)
+                if inherited.get(name) is not value and _is_cache(value)
             }
-            if resources:
-                self._kept[variable] = _storage_like(storage, resources)
+            if caches:
+                self._kept[variable] = _storage_like(storage, caches)
         if len(self._kept) > _KEPT_MAX:
             self._kept = {}
 
@@ -119,26 +104,16 @@ def _storage_like(storage: Any, attributes: _Attributes) -> Any:
 def _is_inherited(value: Any, storage: Any) -> bool:
     """Tell whether threads see a value that the program set before it started its worker.
 
-    Where the storage is a dict, asgiref itself shows them everything, and only resources are hidden.
+    asgiref hides all such values, unless its storage is a dict. Then only clients are hidden.
     """
-    if isinstance(storage, dict):
-        return not _is_resource(value)
-    return issubclass(type(value), _CONSTANTS)
-
-
-def _is_resource(value: Any) -> bool:
-    """Tell whether a value is a blocking client or connection, or a collection of only such."""
-    kind = type(value)  # `isinstance` would evaluate a lazy object.
-    if not issubclass(kind, _COLLECTIONS):
-        return _is_client(kind)
-    members = value.values() if issubclass(kind, dict) else value
-    return bool(members) and all(_is_client(type(one)) for one in members)
-
-
-def _is_client(kind: type) -> bool:
-    """Recognize a client by its `close`. Anything else may be a tenant, which must not leak."""
-    close = getattr(kind, "close", None)
-    if not callable(close) or iscoroutinefunction(close):
+    if not isinstance(storage, dict):
         return False
-    of_django = {base.__name__ for base in kind.__mro__ if base.__module__.startswith("django.")}
-    return not (issubclass(kind, AbstractAsyncContextManager) or of_django & _DJANGO_PER_CALL)
+    kind = type(value)  # `isinstance` would evaluate a lazy object.
+    members = value.values() if issubclass(kind, dict) else value
+    kinds = map(type, members) if issubclass(kind, _COLLECTIONS) else [kind]
+    return not any(hasattr(one, "close") for one in kinds)
+
+
+def _is_cache(value: object) -> bool:
+    module = sys.modules.get(_CACHES)
+    return issubclass(type(value), getattr(module, "BaseCache", ()))
