@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from chronosdb.client.network.routes import UNREACHABLE
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.common.advice import reworded
 from chronosdb.wire.errors import ChronosError
@@ -76,7 +77,8 @@ def _explain(error: BaseException) -> tuple[Exit, str]:
             return Exit(error.exit_code), error.format_message()
         case ChronosError(code=code, message=message):
             exit_code, advice = _ADVICE.get(code, (Exit.ERROR, ""))
-            return exit_code, f"{message}; {advice}" if advice else message
+            has_remedy = UNREACHABLE in error.details
+            return exit_code, f"{message}; {advice}" if advice and not has_remedy else message
         case OSError():
             return Exit.ERROR, str(error)
         case _:
