@@ -186,6 +186,20 @@ async def anyio_task_group():
 
 
 @asynccontextmanager
+async def cleanup_beside_subtask():
+    """The task group goes on until the cleanup inside it has ended."""
+    lock = Lock()
+
+    async def work(call):
+        async with anyio.create_task_group() as tasks, lock:
+            subtask = tasks.start_soon(anyio.sleep_forever)
+            await call.block(forever)
+            subtask.cancel()
+
+    yield work, all_free(lock)
+
+
+@asynccontextmanager
 async def _beside_subtask(wait):
     """Wait behind a shield until a subtask has ended. Nothing awaits after the task group."""
     is_over = threading.Event()
@@ -246,6 +260,23 @@ async def anyio_process():
             await call.block(lambda: anyio.run_process(command))
 
     yield work, all_free(lock)
+
+
+@asynccontextmanager
+async def process_in_subtask():
+    """`run_process` has a task group of its own, whose cancellation anyio charges to the outer one."""
+
+    async def work(call):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(call.block, partial(anyio.run_process, ["sleep", "3600"]))
+
+    yield work, all_free()
+
+
+@asynccontextmanager
+async def process_in_awaited_task():
+    async with process_in_subtask() as (inner, is_free):
+        yield (lambda call: asyncio.create_task(inner(call))), is_free
 
 
 @asynccontextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from itertools import takewhile
 from typing import Any
 
 import anyio
@@ -20,8 +21,9 @@ class CallScope:
     clean up. `Task.cancel` is raised once, but breaks through anyio's shields. So this class nests
     two of anyio's scopes:
 
-    1. `cancel` cancels the outer one, which reaches the call as soon as it is outside any shield.
-    2. The inner one then becomes a shield, which keeps the repetitions away.
+    1. The task is cancelled as soon as the call is outside any shield. Until then, the outer scope
+       is cancelled, which the call's threads and subtasks can see.
+    2. The inner one then becomes a shield, which keeps the outer one's cancellation away.
     3. `UNWIND_S` later, the inner one is cancelled, and every `await` raises.
 
     `task` must enter `outer`, then `inner`, and make its calls through `run`.
@@ -37,6 +39,8 @@ class CallScope:
         self.other_requests = 0
         #: How often we have cancelled the task ourselves. anyio does not take those requests back.
         self._own_requests = 0
+        #: The scopes that the call was in when we cancelled its task.
+        self._scopes: list[anyio.CancelScope] = []
         #: Whether the call has been cancelled, and now waits outside any shield.
         self._is_lingering = False
         #: How the call has ended if it returns now.
@@ -55,16 +59,18 @@ class CallScope:
             while self._own_requests:
                 self._own_requests -= 1
                 self._task.uncancel()
+            if self._scopes and any(scope.cancelled_caught for scope in self._scopes):
+                self.ending = max(self.ending, WAITED)  # A task group has caught it, not the call.
 
     def cancel(self) -> None:
         """Cancel the running call once. If it is inside a shield, that happens when it has left it."""
         if self.cancel_called:
             return
         self.cancel_called = True
-        self.other_requests = self._task.cancelling()
+        waiter = self._task._fut_waiter  # type: ignore[attr-defined]  # noqa: SLF001 - as anyio does
+        if self._is_exposed() and not (waiter and waiter.done()):
+            self._cancel_task()
         self.outer.cancel()
-        if self._task.cancelling() > self.other_requests:
-            self.let_unwind()
 
     def insist_at(self, at_s: float) -> None:
         """Cancel every `await` of the call from a time on."""
@@ -94,20 +100,26 @@ class CallScope:
             if self._is_lingering and self._awaits_process(resume.__self__):
                 self._own_requests += self._task.cancel()
         elif self.outer.cancel_called and (self._is_exposed() or self._ends_group(resume.__self__)):
-            self.other_requests = self._task.cancelling()
-            self._own_requests += self._task.cancel()
-            self.let_unwind()
+            self._cancel_task()
         return request
 
+    def _cancel_task(self) -> None:
+        """Cancel the task itself. A task group could mistake a scope's cancellation for its own."""
+        self._scopes = self._open_scopes()
+        self.other_requests = self._task.cancelling()
+        self._own_requests += self._task.cancel()
+        self.let_unwind()
+
+    def _open_scopes(self) -> list[anyio.CancelScope]:
+        """Return the scopes that the call is in, from `inner` on. anyio has no public way to ask."""
+        scopes: list[Any] = [self.inner]
+        for scope in scopes:
+            scopes += (one for one in scope._child_scopes if one._host_task is self._task)  # noqa: SLF001
+        return scopes
+
     def _is_exposed(self) -> bool:
-        """Tell whether the outer scope's cancellation, and no other, reaches the call now."""
-        task = anyio.get_current_task()
-        if not task.has_pending_cancellation():
-            return False
-        self.inner.shield = True
-        has_own_cancellation = task.has_pending_cancellation()
-        self.inner.shield = not has_own_cancellation
-        return not has_own_cancellation
+        """Tell whether the call is neither shielded nor being cancelled by a scope of its own."""
+        return not any(scope.shield or scope.cancel_called for scope in self._open_scopes())
 
     def _ends_group(self, call: object) -> bool:
         """Tell whether the call is leaving a task group whose tasks the outer scope has reached.
@@ -117,10 +129,8 @@ class CallScope:
         names = waiting_frames(call, "anyio").get("TaskGroup.__aexit__", {})
         if not names or names["exc_val"]:
             return False
-        scope: Any = names["self"].cancel_scope
-        while scope and scope is not self.inner and not scope.shield:
-            scope = scope._parent_scope  # noqa: SLF001 - anyio tells this only of the current scope
-        return scope is self.inner
+        unshielded = takewhile(lambda scope: not scope.shield, self._open_scopes())
+        return names["self"].cancel_scope in unshielded
 
     def _awaits_process(self, call: object) -> bool:
         """Tell whether a cancelled `anyio.run_process` waits for a repetition to kill its process."""
