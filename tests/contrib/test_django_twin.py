@@ -42,7 +42,7 @@ class Outcome(NamedTuple):
     state: dict[str, object]
     #: From a commit to the start of its task.
     waits_ms: list[int]
-    #: Those that are open to each database, and all that were ever opened to each cache.
+    #: Those that are open to each database and to memcached, and all that were ever opened to Redis.
     connections: dict[str, int]
 
     def cells(self) -> dict[str, str]:
@@ -98,9 +98,9 @@ def count_connections(postgresql, memcached, redis_url):
         query = "SELECT datname, count(*) FROM pg_stat_activity WHERE usename > '' GROUP BY 1"
         by_name = dict(sql.execute(query).fetchall())
     with closing(Memcached(memcached)) as one, redis.from_url(redis_url) as other:
-        # Leave out the wait for each server, this look, memcached's listener, and Redis's visitor.
+        # Leave out this look, memcached's listener, and the wait for Redis and its visitor.
         return {name: by_name[name] for name in DATABASES} | {
-            "memcached": one.stats()[b"total_connections"] - 3,
+            "memcached": one.stats()[b"curr_connections"] - 2,
             "redis": other.info()["total_connections_received"] - 3,
         }
 

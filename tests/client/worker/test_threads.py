@@ -70,6 +70,46 @@ async def test_only_a_cache_reaches_the_next_call(db, make, is_kept):
     assert seen == [False, is_kept]
 
 
+async def test_a_cache_is_closed_after_each_call(db):
+    """An idle connection may be dropped by its server, and would fail the next call."""
+    local = Local()
+    closed = []
+
+    def handle(_event):
+        local.cache = getattr(local, "cache", None) or DummyCache("", {})
+        local.cache.close = lambda: closed.append(id(local.cache))
+
+    await run_for(1, worker_of(handle), db, 2)
+    assert closed == [closed[0]] * 2
+
+
+async def test_a_cache_whose_prefix_a_call_has_changed_is_not_kept(db):
+    caches = CacheHandler({"one": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}})
+    seen = []
+
+    def handle(_event):
+        seen.append(caches["one"].key_prefix)
+        caches["one"].key_prefix = "acme"
+
+    await run_for(1, worker_of(handle), db, 2)
+    assert seen == ["", ""]
+
+
+async def test_middleware_may_set_the_value_that_the_program_began_with(db):
+    local = Local()
+    local.language = "de"
+    seen = []
+    worker = worker_of(lambda _event: seen.append(getattr(local, "language", None)))
+
+    @worker.middleware
+    async def provide(_job, call_next):
+        local.language = "de"
+        await call_next()
+
+    await run_for(1, worker, db, 1)
+    assert seen == ["de"]
+
+
 async def test_a_thread_critical_local_keeps_a_client(db):
     local = Local(thread_critical=True)
     seen = []

@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from copy import copy
+from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
 from chronosdb.client.runtime.threads import thread_id
@@ -24,8 +26,9 @@ Locals: TypeAlias = dict[ContextVar[Any], _Attributes]
 _NAME: Final = "asgiref.local"
 #: A thread with more starts afresh, because its calls must be creating `Local`s.
 _KEPT_MAX: Final = 64
-_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
 _CACHES: Final = "django.core.cache.backends.base"
+#: The attributes of a cache that decide which entries a call reads and writes.
+_settings_of: Final = attrgetter("key_prefix", "version", "key_func", "default_timeout")
 
 
 def current_locals() -> Locals:
@@ -53,25 +56,26 @@ class ThreadLocals:
             inherited = self._inherited[variable] = {
                 name: value
                 for name, value in attributes.items()
-                if shared.get(name) is not value or _is_inherited(value, storage)
+                if shared.get(name) is not value
+                or _is_inherited(value, storage, is_changed=attributes is not shared)
             }
             variable.set(_storage_like(storage, dict(inherited)))
         for variable, storage in self._kept.items():
             inherited = self._inherited.get(variable, {})
             shared = self._shared.get(variable, {})
-            # A default from the program's start, such as None, must not hide the thread's client.
+            # A default from the program's start, such as None, must not hide the thread's cache.
             of_call = {name: one for name, one in inherited.items() if shared.get(name) is not one}
             variable.set(_storage_like(storage, inherited | _attributes(storage) | of_call))
 
     def __exit__(self, *_error: object) -> None:
-        """After a call: remember its caches for the next."""
+        """After a call: close its caches, as Django does after a request, and keep them for the next."""
         self._kept = {}
         for variable, storage, attributes in _locals():
             inherited = self._inherited.get(variable, {})
             caches = {
                 name: value
                 for name, value in attributes.items()
-                if inherited.get(name) is not value and _is_cache(value)
+                if inherited.get(name) is not value and _is_cache(value) and _recycle(name, value)
             }
             if caches:
                 self._kept[variable] = _storage_like(storage, caches)
@@ -101,19 +105,27 @@ def _storage_like(storage: Any, attributes: _Attributes) -> Any:
     return own
 
 
-def _is_inherited(value: Any, storage: Any) -> bool:
-    """Tell whether threads see a value that the program set before it started its worker.
+def _is_inherited(value: object, storage: object, *, is_changed: bool) -> bool:
+    """Tell whether a call sees a value that the program set before it started its worker.
 
-    asgiref hides all such values, unless its storage is a dict. Then only clients are hidden.
+    If asgiref's storage is a dict, threads see all such values, and only the caches are hidden. Later
+    versions hide them all. But if middleware has changed the `Local`, it may have set that value again.
     """
-    if not isinstance(storage, dict):
-        return False
-    kind = type(value)  # `isinstance` would evaluate a lazy object.
-    members = value.values() if issubclass(kind, dict) else value
-    kinds = map(type, members) if issubclass(kind, _COLLECTIONS) else [kind]
-    return not any(hasattr(one, "close") for one in kinds)
+    if isinstance(storage, dict):
+        return not _is_cache(value)
+    return is_changed and not hasattr(type(value), "close")
+
+
+def _recycle(alias: str, cache: Any) -> bool:
+    """Close a cache's connections, and tell whether it is still as the project has configured it."""
+    with suppress(Exception):  # The next call then creates a new one.
+        cache.close()
+        settings = sys.modules["django.conf"].settings
+        options = settings.CACHES.get(alias, {}) if settings.configured else {}
+        return _settings_of(cache) == _settings_of(sys.modules[_CACHES].BaseCache(options))
+    return False
 
 
 def _is_cache(value: object) -> bool:
-    module = sys.modules.get(_CACHES)
-    return issubclass(type(value), getattr(module, "BaseCache", ()))
+    kind = type(value)  # `isinstance` would evaluate a lazy object.
+    return issubclass(kind, getattr(sys.modules.get(_CACHES), "BaseCache", ()))
