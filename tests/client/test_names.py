@@ -10,10 +10,13 @@ import anyio
 import pytest
 from anyio.abc import SocketAttribute
 
-from chronosdb.client import connect
+from chronosdb.client import ConnectionLost, Seams, connect
 from chronosdb.client.network import dialer
+from chronosdb.client.network.addresses import parse_addresses
+from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.runtime import names
 from chronosdb.client.runtime.names import NODE_NAMES, Names
+from chronosdb.client.runtime.seams import open_tcp
 from chronosdb.node.runtime.environment import TcpNetwork, open_first
 from tests.client.greeter import serve
 
@@ -113,6 +116,18 @@ async def test_a_hung_lookup_does_not_hold_up_another_address(resolver):
     resolver.awake.clear()
     async with listening() as port, connect(f"a.test:{port},127.0.0.1:{port}") as db:
         assert await db.ping() > 0
+
+
+@pytest.mark.long
+async def test_a_hung_lookup_does_not_hold_up_a_reconnect_to_another_address(resolver):
+    resolver.awake.clear()
+    async with listening() as port:
+        pass
+    addresses = KnownAddresses(parse_addresses(f"127.0.0.1:{port},a.test:{port}"))
+    one = dialer.Dialer(addresses, None, open_tcp, Seams(), NODE_NAMES.look_up)
+    with anyio.fail_after(10), pytest.raises(ConnectionLost) as caught:
+        await one.dial()
+    assert caught.value.retryable
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from chronosdb.node.peers import handshake
 from chronosdb.testing.network import AnyioStream
 from chronosdb.wire import messages as m
 from tests.support.in_cluster import cluster, unstarted_cluster
+from tests.support.machines import connect_library
 from tests.support.memory_network import Line
 from tests.support.one_address import through, visit_node
 from tests.support.pki import Pki
@@ -180,6 +181,25 @@ async def test_a_forwarded_port_is_redialled_while_other_addresses_hang(three):
         await three["n1"].start()
         with trio.fail_after(1):
             await db.topics()
+
+
+async def test_one_rejection_does_not_end_a_client_that_needs_no_relay(clock):
+    reachable = {"n1"}
+    async with secured_cluster(clock) as (nodes, _):
+
+        async def dial(host, port):
+            if (host := host.removesuffix(".alias")) not in reachable:
+                raise ConnectionRefusedError
+            return AnyioStream(await nodes.hosts.at("app").open_stream(host, port))
+
+        async with connect_library(nodes.any, "n1.alias:9000", dial, token=ADMIN_TOKEN) as db:
+            await db.topic("t")
+            await nodes["n1"].kill()
+            nodes["n1"].disk.write_file_atomic("/etc/admin.token", ADMIN_TOKEN.upper().encode())
+            await nodes["n1"].start()
+            await trio.sleep(5)
+            reachable.add("n2")
+            assert await db.topics()
 
 
 async def test_the_entry_node_authenticates_first(clock):

@@ -106,10 +106,9 @@ class DefaultConnection:
         if lost.dialled is None or lost.welcome.address in {"", str(lost.dialled)}:
             return await self._dialer.dial()
         again = partial(self._dialer.dial_one, lost.dialled)
-        # The other addresses may never answer, so a rejection at this one is final.
-        race = new_race(
-            lambda errors: errors[-1] if isinstance(errors[-1], AuthError) else errors[0]
-        )
+        # A client that has needed a relay may never reach the others, so a rejection here is final.
+        final = AuthError if self._dialer.known_addresses.entry else ()
+        race = new_race(lambda errors: errors[-1] if isinstance(errors[-1], final) else errors[0])
         return await race.with_fallback(self._dialer.dial, again, HEAD_START_S, repeats=True)
 
     def _change(self, connection: Connection | None, failure: ChronosError | None) -> None:

@@ -73,8 +73,11 @@ class Dialer:
             try:
                 with anyio.move_on_after(min(share_s, _LOOKUP_TURN_S)) as turn:
                     hosts = await _hosts(address, lookup, fresh=address in outdated)
-                if turn.cancelled_caught:
+                if turn.cancelled_caught and (is_only_try or not failures):
                     waiting.append(address)
+                    continue
+                if turn.cancelled_caught:  # The lookup goes on, while the others are tried again.
+                    failures.append(ConnectionLost(f"the lookup of {address} is unanswered"))
                     continue
                 if is_only_try and not lookup.is_done:
                     outdated.add(address)

@@ -13,6 +13,8 @@ class KnownAddresses:
 
     def __init__(self, given: Sequence[Address]) -> None:
         self.given = tuple(given)
+        #: The address that last led to a node which could not be dialled; None if none has.
+        self.entry: Address | None = None
         self._discovered: tuple[Address, ...] = ()
         #: Invariant: holds each configured or discovered address once, recent failures last.
         self._order = list(dict.fromkeys(given))

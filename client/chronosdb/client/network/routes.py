@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
+from chronosdb.client.network.addresses import MAX_ADDRESSES
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
 from chronosdb.client.network.known_addresses import address_of
@@ -33,8 +33,7 @@ class Routes:
     def __init__(self, dialer: Dialer, connections: Callable[[], Iterable[Connection]]) -> None:
         self._dialer = dialer
         self._connections = connections
-        #: The address that last led to a node which could not be dialled; None if none has.
-        self._entry: Address | None = None
+        self._known = dialer.known_addresses
         #: By advertised address, the relayed attempts since the last one that succeeded.
         self._attempts: Counter[str] = Counter()
         self._has_logged = False
@@ -60,11 +59,11 @@ class Routes:
             return await self._relayed(text, cluster_id)
 
         race = new_race(partial(self._explain, text))
-        has_failed = self._entry is not None
+        has_failed = self._known.entry is not None
         head_start_s = _SHORT_HEAD_START_S if has_failed else HEAD_START_S
         connection = await race.with_fallback(direct, relayed, head_start_s, repeats=has_failed)
         if connection.dialled != address:
-            self._entry = connection.dialled
+            self._known.entry = connection.dialled
         if connection.welcome.relayed_by and not self._has_logged:
             self._has_logged = True
             log.warning(
@@ -78,7 +77,7 @@ class Routes:
         """Ask for the node at an address that is known to work. An empty error means none is."""
         connections = list(self._connections())
         able = (one.dialled for one in connections if one.welcome.relayed_by is not None)
-        earlier = (self._entry, *self._dialer.known_addresses.given) if self._entry else ()
+        earlier = (self._known.entry, *self._known.given) if self._known.entry else ()
         entries = [entry for entry in dict.fromkeys((*able, *earlier)) if entry is not None]
         if not entries:
             raise _TooOld(_TOO_OLD) if connections else ConnectionLost("")
@@ -100,7 +99,7 @@ class Routes:
         direct, *_, relayed = errors
         if not relayed.message or not direct.retryable:
             return direct
-        if isinstance(relayed, AuthError) and self._entry is not None:
+        if isinstance(relayed, AuthError) and self._known.entry is not None:
             return relayed
         remedy = f"make {text} reachable from here, or change that node's setting advertise"
         details = direct.details
