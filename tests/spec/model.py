@@ -255,8 +255,10 @@ class Model:
         order = sorted(range(len(self.logs)), key=lambda partition: partition != home)
         found = [(find or self.holder)(partition, message_id) for partition in order]
         found = [one for one in found if one and not one.erased and key in {None, one.key}]
-        is_exact = found and (found[0].partition, found[0].key) == (home, key)
-        return found[:1] if is_exact else found
+        # An old event hides no other, and comes last.
+        recent = [one for one in found if one is self.holder(one.partition, message_id)]
+        is_exact = recent and (recent[0].partition, recent[0].key) == (home, key)
+        return recent[:1] if is_exact else sorted(found, key=lambda one: one not in recent)
 
     def pending(self, key=None, end=None):
         found = [one for one in self.events if one.state == "pending" and _within(one, key, end)]

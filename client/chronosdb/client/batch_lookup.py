@@ -68,7 +68,7 @@ class BatchLookup:
         events = await self._read(self._homes)
         if home_only or (not events and self._partitions == 1):
             return list(map(events.get, self._homes))
-        missing = [i for i, search in enumerate(self._searches) if not search.matches]
+        missing = [i for i, search in enumerate(self._searches) if not search.is_found]
         events |= await self._read(self._others(missing))
         return [
             events[i, search.matches[0]] if search.matches else None
@@ -116,7 +116,7 @@ class BatchLookup:
             replies = dict(zip(places, await self._cluster.call_each(requests), strict=True))
         events = {place: stored_event(place[1], one) for place, one in replies.items() if one.state}
         for (i, partition), event in events.items():
-            self._searches[i].add(partition, event.key)
+            self._searches[i].add(partition, event.key, is_old=replies[i, partition].is_old)
         return events
 
     async def _read_batches(self, places: Sequence[_Place]) -> dict[_Place, m.GetReply] | None:

@@ -39,11 +39,12 @@ class Lookup:
 
     async def get(self) -> StoredEvent | None:
         """Return the event with this id and key, or None. The home partition is asked first."""
+        events: dict[int, StoredEvent] = {}
         for partitions in self._search.rounds():
-            events = await self._read(partitions)
-            if matches := self._search.matches:
-                return events[matches[0]]
-        return None
+            events |= await self._read(partitions)
+            if self._search.is_found:
+                break
+        return next((events[partition] for partition in self._search.matches), None)
 
     async def story(self) -> Story | None:
         """Return the event that `get` finds with its outcome in each group, or None."""
@@ -94,7 +95,7 @@ class Lookup:
         for partition, reply in zip(partitions, replies, strict=True):
             if reply.state:
                 events[partition] = event = stored_event(partition, reply)
-                self._search.add(partition, event.key)
+                self._search.add(partition, event.key, is_old=reply.is_old)
         return events
 
     async def _change(

@@ -58,6 +58,8 @@ class IdSearch:
     If the home partition has an event with the id and exactly the search's key, that event is the
     only match. No key on both sides counts as equal. Otherwise every event with the id matches,
     provided that it has the search's key if one is given.
+
+    An *old* event, which is beyond the dedup window, hides no other, because its id is free for reuse.
     """
 
     def __init__(self, key: bytes | None, message_id: bytes, partitions: int) -> None:
@@ -67,7 +69,8 @@ class IdSearch:
         self.home = partition_for(key, message_id, partitions)
         #: Whether the home partition has the only match.
         self.is_exact = False
-        self._matches: set[int] = set()
+        #: By partition, whether its match is old.
+        self._matches: dict[int, bool] = {}
 
     @property
     def others(self) -> list[int]:
@@ -76,8 +79,13 @@ class IdSearch:
 
     @property
     def matches(self) -> list[int]:
-        """The partitions known to hold a match, `home` first."""
-        return sorted(self._matches, key=lambda partition: (partition != self.home, partition))
+        """The partitions known to hold a match: `home` first, but those of old events last."""
+        return sorted(self._matches, key=lambda one: (self._matches[one], one != self.home, one))
+
+    @property
+    def is_found(self) -> bool:
+        """Whether a match is known that is not old."""
+        return not all(self._matches.values())
 
     @property
     def unverified(self) -> list[int]:
@@ -94,11 +102,11 @@ class IdSearch:
         if not self.is_exact:
             yield self.others
 
-    def add(self, partition: int, stored_key: bytes | None) -> None:
+    def add(self, partition: int, stored_key: bytes | None, *, is_old: bool) -> None:
         """Note that a partition has an event with the id."""
         if is_named_by(stored_key, self._key):
-            self._matches.add(partition)
-            self.is_exact |= partition == self.home and self._key == stored_key
+            self._matches[partition] = is_old
+            self.is_exact |= partition == self.home and self._key == stored_key and not is_old
 
 
 def _murmur2(data: bytes) -> int:

@@ -113,6 +113,29 @@ async def test_a_backlog_is_found_while_it_is_indexed_in_steps(node, aged, monke
             await trio.sleep(1)
 
 
+@pytest.mark.parametrize("entrance", ["single", "batch", "http"])
+async def test_it_hides_no_later_event_of_its_id_in_another_partition(node, db, entrance):
+    await db.create_topic("u", 2, dedup_window_ms=1000 * WINDOW_S)
+    await db.create_group("u", "idle")
+    old = await db.publish("u", b"old", message_id="job")
+    for seconds in (61, 31):
+        await node.advance(1000 * seconds)
+        await db.publish("u", b"", key="job", after="100d")
+    await trio.sleep(0.5)
+    new = await db.publish("u", b"new", message_id="job", key="ann", after="1h")
+    assert new.partition != old.partition
+    if entrance == "single":
+        assert (await db.get("u", "job")).payload == b"new"
+        await db.cancel("u", "job")
+    elif entrance == "batch":
+        assert (await db.get_many("u", [("job", None)] * 2))[0].payload == b"new"
+        await db.cancel_many("u", [("job", None)] * 2)
+    else:
+        assert (await Api(node).get("/topics/u/events/job"))["payload"] == "new"
+        await Api(node).delete("/topics/u/events/job")
+    assert await db.count_pending("u", key="ann") == 0
+
+
 async def test_a_schedule_skips_behind_an_old_run(node, db):
     await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S)
     await db.create_group("t", "g")

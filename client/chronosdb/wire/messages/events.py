@@ -143,6 +143,8 @@ class GetReply(Answer, frozen=True, array_like=True, tag=23):
     offset: Count = 0
     published_ms: Millis = 0
     batch: memoryview = memoryview(b"")
+    #: Whether it is beyond the dedup window, so that another partition may have a later event of its id.
+    is_old: bool = False
 
 
 class Get(PartitionRequest[GetReply], frozen=True, array_like=True, tag=22):

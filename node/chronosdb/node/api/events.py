@@ -102,4 +102,6 @@ def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply
     if found.moved_ms is not None:
         batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
     published_ms = partition.times.to_clock(event.stored.published_at(event.start))
-    return m.GetReply(NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob)
+    return m.GetReply(
+        NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob, found.is_old
+    )

@@ -90,6 +90,8 @@ class Found:
     offset: int
     #: The time to which it was rescheduled, if it was.
     moved_ms: int | None
+    #: Whether it is beyond the dedup window, and found only because it is unfinished.
+    is_old: bool = False
 
 
 T = TypeVar("T")
@@ -696,7 +698,12 @@ class Partition:
 
         Call this through `read`.
         """
-        known = self._state.dedup.find(ids) or [None] * len(ids)
+        return self._with_old(ids, self._state.dedup.find(ids))
+
+    def _with_old(
+        self, ids: Sequence[bytes], recent: Sequence[int | None] | None
+    ) -> list[int | None]:
+        known = list(recent or [None] * len(ids))
         if unknown := [i for i, at in enumerate(known) if at is None]:
             old = self.events.old_offsets([ids[i] for i in unknown])
             for i, offsets in zip(unknown, old, strict=True):
@@ -713,11 +720,12 @@ class Partition:
     def find_many(self, ids: Sequence[bytes]) -> dict[int, Found]:
         """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
         state = self._state
-        known = enumerate(self.newest(ids))
+        recent = state.dedup.find(ids) or [None] * len(ids)
+        known = enumerate(self._with_old(ids, recent))
         offsets = {i: at for i, at in known if at is not None and state.may_show(at)}
         moved_ms = state.timers.dues_of(list(offsets.values())) if offsets else {}
         return {
-            i: Found(event_state(state.timers, at), at, moved_ms.get(at))
+            i: Found(event_state(state.timers, at), at, moved_ms.get(at), recent[i] is None)
             for i, at in offsets.items()
         }
 

@@ -222,7 +222,7 @@ async def _find(
         reply = await call.retry(call.session.get, topic, partition, raw_id, partitions=count)
         if reply.state:
             replies[partition] = reply
-            search.add(partition, EventBatch(reply.batch).key(0))
+            search.add(partition, EventBatch(reply.batch).key(0), is_old=reply.is_old)
 
     for some in search.rounds():
         await each(some, ask)
