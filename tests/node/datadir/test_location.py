@@ -30,6 +30,16 @@ def test_existing_stores_and_distant_ones_are_allowed(tmp_path, opened):
     assert check_not_nested(OsDisk(), str(tmp_path / opened)) is None
 
 
+@pytest.mark.parametrize("name", ["lock", "workers.lock"])
+def test_a_second_node_may_live_below_a_running_one(tmp_path, name):
+    store(tmp_path)
+    lock = OsDisk().lock(str(tmp_path / name))
+    assert check_not_nested(OsDisk(), str(tmp_path / "staging")) is None
+    lock.release()
+    with pytest.raises(ConfigError):
+        check_not_nested(OsDisk(), str(tmp_path / "staging"))
+
+
 def test_a_projects_folders_are_no_store(tmp_path):
     store(tmp_path, ("raft", "workers"))
     assert check_not_nested(OsDisk(), str(tmp_path / "chronos-data")) is None

@@ -10,13 +10,16 @@ from pathlib import Path
 
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.configuration.worker_addresses import worker_number
-from chronosdb.node.datadir.worker_identity import has_workers_identity
-from chronosdb.wal import DataDir, Disk
+from chronosdb.node.datadir.worker_identity import WORKERS_LOCK, has_workers_identity
+from chronosdb.wal import DataDir, Disk, Locked
 from chronosdb.wal.layout import join, parent
 
 
 def check_not_nested(disk: Disk, data_dir: str) -> None:
-    """Raise ConfigError if a new store would hide one directly above or below it."""
+    """Raise ConfigError if a new store would hide one directly above or below it.
+
+    A store whose node is running belongs to that node, and so is not hidden.
+    """
     path = os.path.realpath(data_dir)
     if _is_store(disk, path):
         return
@@ -25,7 +28,7 @@ def check_not_nested(disk: Disk, data_dir: str) -> None:
         names = sorted(disk.listdir(path))
         neighbours += [join(path, name) for name in names if worker_number(name) is None]
     for other in neighbours:
-        if _is_store(disk, other):
+        if _is_store(disk, other) and not _is_in_use(disk, other):
             problem = (
                 f"{path} has no store, but {other} has one: open it with --data-dir"
                 f" {shlex.quote(other)}. For a new store, choose a directory elsewhere"
@@ -61,4 +64,13 @@ def _is_store(disk: Disk, path: str) -> bool:
         if has_workers_identity(disk, path) and any(map(worker_number, disk.listdir(path))):
             return True
         return disk.exists(store.raft) and any(map(disk.exists, (store.identity, store.partitions)))
+    return False
+
+
+def _is_in_use(disk: Disk, path: str) -> bool:
+    try:
+        for lock in filter(disk.exists, (DataDir(path).lock, join(path, WORKERS_LOCK))):
+            disk.lock(lock).release()
+    except (Locked, OSError) as error:
+        return isinstance(error, Locked)
     return False

@@ -21,6 +21,8 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DataDir, Disk
 from chronosdb.wal.layout import join, parent
 
+#: The file that a supervisor locks.
+WORKERS_LOCK: Final = "workers.lock"
 #: Format 2 adds `first` and `machine`. A file without them keeps format 1, for older versions.
 _FORMAT: Final = 2
 _CLUSTER_BITS: Final = 64

@@ -20,7 +20,11 @@ from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.node.datadir.markers import check_complete
-from chronosdb.node.datadir.worker_identity import WorkersIdentity, load_or_create_workers
+from chronosdb.node.datadir.worker_identity import (
+    WORKERS_LOCK,
+    WorkersIdentity,
+    load_or_create_workers,
+)
 from chronosdb.node.frontends.http import server
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
@@ -38,7 +42,6 @@ from chronosdb.wal import DataDir
 from chronosdb.wal.layout import join
 
 _REQUEST_S: Final = 15.0
-_LOCK: Final = "workers.lock"
 _SECRET_BYTES: Final = 32
 _ANY_PORT: Final = "127.0.0.1:0"
 _PROBE: Final = re.compile(rb"(GET|HEAD) /(health|ready|in-sync|metrics)[ ?]")
@@ -108,7 +111,7 @@ class Supervisor:
         data_dir = DataDir(self._config.data_dir)
         with ExitStack() as locks, ExitStack() as node_lock:
             node_lock.callback(disk.lock(data_dir.lock).release)
-            locks.callback(disk.lock(join(data_dir.path, _LOCK)).release)
+            locks.callback(disk.lock(join(data_dir.path, WORKERS_LOCK)).release)
             check_complete(disk, data_dir.path)
             identity = load_or_create_workers(self._env, self._config)
             if identity.first:  # Worker 1 lives in this directory, and takes its lock.
