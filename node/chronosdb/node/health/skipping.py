@@ -14,7 +14,8 @@ async def skipping_notices(overlaps: Overlaps) -> list[Problem]:
     for one in await overlaps.blocked(recheck=PROBLEMS_PER_KIND):
         topic = one.topic
         remedy = (
-            f"start or resume the group's consumers, or see `chronos group show {topic} {one.group}`"
+            "start or resume the group's consumers; if they are at work, see whether the run is"
+            f" running or postponed: `chronos group events {topic} {one.group}`"
             if one.group
             else f"start a consumer of topic {topic}"
         )
