@@ -171,6 +171,20 @@ def terminate_a_child():
     return child.exitcode
 
 
+@task
+def convert_in_a_child(folder):
+    """Wait for a forked child, which ends at once if the task has run before."""
+    began = Path(folder, "began")
+    seconds = 0 if began.exists() else 60
+    child = multiprocessing.get_context("fork").Process(
+        target=lambda: began.touch() or time.sleep(seconds)
+    )
+    child.start()
+    child.join()
+    if child.exitcode:
+        raise ChildProcessError(child.exitcode)
+
+
 _trace = ContextVar("trace", default=None)
 
 

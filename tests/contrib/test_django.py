@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import json
+import os
 import signal
 import sys
 import time
@@ -327,6 +328,17 @@ def test_an_async_task_can_succeed_after_its_timeout(jobs, site, tmp_path):
         (tmp_path / "go").touch()
         assert finished(result).status == "SUCCESSFUL"
     assert runs_in(tmp_path) == 1
+
+
+@pytest.mark.long
+def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(jobs, site, tmp_path):
+    with site.worker() as worker:
+        result = jobs.convert_in_a_child.enqueue(str(tmp_path))
+        until((tmp_path / "began").exists)
+        os.killpg(worker.process.pid, signal.SIGTERM)
+        assert worker.process.wait(20) == 0
+    with site.worker():
+        assert finished(result).status == "SUCCESSFUL"
 
 
 @pytest.mark.long
@@ -812,15 +824,15 @@ def run_next(site, db):
     return db.story(topic, event.message_id).of("django")
 
 
-@pytest.mark.parametrize(("limits", "counts"), [({}, True), ({"max_attempts": 1}, False)])
-def test_a_failed_task_is_acked_with_its_traceback(jobs, site, db, limits, counts):
+@pytest.mark.parametrize("limits", [{}, {"max_attempts": 1}])
+def test_a_failed_task_is_acked_with_its_traceback(jobs, site, db, limits):
     db.create_topic(f"{site.prefix}.default", **limits)
     jobs.flaky.enqueue(1)
     outcome = run_next(site, db)
     assert outcome.state == "acked"
     [failure] = outcome.failures
     assert "raise KeyError(context.attempt)" in failure.traceback
-    assert failure.counts == counts
+    assert not failure.counts  # Otherwise the node could make it a dead letter.
 
 
 @pytest.mark.long

@@ -35,6 +35,17 @@ async def test_any_node_counts_each_attempt_once_and_reports_a_lost_share(autoju
         assert found["complete_ms"] == found["now_ms"]
 
 
+@pytest.mark.long
+async def test_an_exception_is_a_failure_even_if_it_uses_no_attempt(autojump_clock):
+    async with cluster_api(autojump_clock) as (api, _):
+        await publish(api, 1)
+        [event] = (await api.post("/topics/t/groups/g/pull", wait=5))["events"]
+        nack = {"receipts": [event["receipt"]], "counts": False, "error_type": "KeyError"}
+        await api.post("/topics/t/groups/g/nack", 204, **nack)
+        await trio.sleep(12)
+        assert totals((await api.get("/history", topic="t"))["periods"]) == [1, 1, 0, 1]
+
+
 async def test_the_history_is_bounded_and_shows_only_visible_topics(autojump_clock, monkeypatch):
     monkeypatch.setattr(history, "_TOPICS_MAX", 2)
     async with secured_broker(autojump_clock) as (node, admin), trio.open_nursery() as nursery:

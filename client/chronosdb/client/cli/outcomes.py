@@ -57,7 +57,7 @@ def traceback_rows(name: str, traceback: str) -> list[tuple[str, object]]:
 
 def _failure(failure: FailedAttempt) -> str:
     where = "" if failure.worker is None else f" on {_worker(failure.worker)}"
-    verb = "failed" if failure.counts else "postponed"
+    verb = "failed" if failure.counts or failure.error_type else "postponed"
     return f"{verb} {format_time(failure.failed_ts)}{where}: {failure.reason}"
 
 

@@ -41,8 +41,6 @@ _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
 #: The delay of a nack that is only to record a failure. The ack follows at once.
 _UNTIL_ACK_S: Final = 5.0
-#: The default of a node's `max_attempts`. A client cannot read that setting.
-_NODE_ATTEMPTS: Final = 5
 
 
 class Runner:
@@ -53,6 +51,13 @@ class Runner:
         self._topics = backend.topics
         self._worker_id = worker_id
         self._running: dict[str, Future[None]] = {}
+        #: Whether the worker has been told to stop by a signal.
+        self.is_signalled = False
+        self._has_forked = False
+
+    def note_fork(self) -> None:
+        """Record that this process has forked a child, which the worker's stop signal can kill."""
+        self._has_forked = True
 
     @property
     def busy(self) -> bool:
@@ -159,6 +164,13 @@ class Runner:
         except Interrupted:
             raise  # As after a crash, the result stays RUNNING until the task is repeated.
         except BaseException as error:  # noqa: BLE001 - even SystemExit fails only this task
+            if self.is_signalled and self._has_forked and not has_returned:
+                # A supervisor may have sent its signal to the task's processes too.
+                _log.warning(
+                    "task %r failed during the shutdown, and runs again", result.id, exc_info=error
+                )
+                event.release()
+                return
             records.fail(result, error)
             spans.describe(task.module_path, error)
             if not has_returned and (delay_s := self._retry_delay_s(result, event)) is not None:
@@ -184,25 +196,12 @@ class Runner:
             if is_dead:
                 event.dead_letter(error=error)
             else:
-                event.nack(_UNTIL_ACK_S, counts=self._has_spare_attempt(result, event), error=error)
+                event.nack(_UNTIL_ACK_S, counts=False, error=error)
                 event.ack()
         except ChronosError as refusal:
             _log.warning("the story of task %r may lack its error: %r", result.id, refusal)
             if is_dead and not event.settled:
                 event.release()  # Otherwise the worker would ack it.
-
-    def _has_spare_attempt(self, result: Any, event: SyncDelivery) -> bool:
-        """Tell whether a nack can count as a failure without making the event a dead letter."""
-        db = self._topics.db
-        topic = self._topic_of(result)
-        with suppress(ChronosError):
-            story = db.story(topic, event.message_id) if event.attempt > 1 else None
-            outcome = story.of(GROUP) if story else None
-            uncounted = sum(not one.counts for one in outcome.failures) if outcome else 0
-            used = event.attempt - max(uncounted, len(result.errors) - 1)
-            limit = db.group(topic, GROUP).controls.max_attempts
-            return used < (limit or db.topic(topic).settings.get("max_attempts", _NODE_ATTEMPTS))
-        return False
 
     def _announce_failure(self, result: Any) -> None:
         """Send `task_finished`. Call this in an `except` block: receivers read `sys.exc_info()`."""

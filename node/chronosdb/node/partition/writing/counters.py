@@ -152,7 +152,7 @@ class Counters:
                 )
             case Kind.RETRY:
                 self.retried += len(records.read_retries(record).positions) // 8
-            case Kind.FAILURE if (note := records.read_failure(record)).counts:
+            case Kind.FAILURE if (note := records.read_failure(record)).counts or note.error:
                 self.failed += sum(stop - start for start, stop in records.unpack_runs(note.runs))
             case Kind.CARRY:
                 self.carried += Carry(record).count

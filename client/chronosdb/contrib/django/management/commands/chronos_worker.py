@@ -9,7 +9,14 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, nullcontext
+from contextlib import (
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    nullcontext,
+)
 from typing import Any, Final, TypeVar
 
 import anyio
@@ -51,7 +58,7 @@ _WAIT_MAX_S: Final = 86_400
 _RETRY_S: Final = 0.5
 
 
-class _NotMigrated(CommandError):
+class _NotMigrated(ImproperlyConfigured):
     """The outbox table does not exist yet."""
 
 
@@ -124,8 +131,7 @@ class Command(BaseCommand):
 
         @asynccontextmanager
         async def lifespan(_db: Client) -> AsyncIterator[None]:
-            graces = iter([None])  # A second signal ends the grace period.
-            with on_signals(_STOP_SIGNALS, lambda: worker.stop(next(graces, 0)), replace=True):
+            with _stopped_by_signals(worker, runner):
                 if options["verbosity"]:
                     self.stdout.write(f"Worker {worker_id} serves {', '.join(queues)}.")
                     self.stdout.flush()
@@ -167,6 +173,19 @@ class Command(BaseCommand):
                 anyio.run(_run, worker, backend)
         except (ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error
+
+
+def _stopped_by_signals(worker: Worker, runner: Runner) -> AbstractContextManager[None]:
+    """Stop the worker on SIGTERM or SIGINT. A second signal ends the grace period."""
+
+    def stop() -> None:
+        grace_s = 0 if runner.is_signalled else None
+        runner.is_signalled = True
+        worker.stop(grace_s)
+
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=runner.note_fork)
+    return on_signals(_STOP_SIGNALS, stop, replace=True)
 
 
 def _prepare(

@@ -120,7 +120,7 @@ function tools(topic, event, { group, state, letter_id, letter_state }) {
 function attempt(failed, isLast) {
   const summary = [
     h("b", {}, `Attempt ${failed.attempt}`),
-    !failed.counts && badge("snoozed"),
+    !failed.counts && !failed.error_type && badge("snoozed"),
     h("span.reason", {}, failed.reason || muted("no reason given")),
     muted(failed.worker && `${workerName(failed.worker)} · `, fromNow(failed.failed_ts)),
   ];
