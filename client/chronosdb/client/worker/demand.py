@@ -88,6 +88,10 @@ class _Share:
     #: `Intake.asked` at the last tick.
     asked: int = 0
 
+    def matters(self) -> bool:
+        """Tell whether it has windows to set, or events that can take a turn."""
+        return bool(self.inbox.outdated or self.inbox.credits.buffered or self.inbox.credits.held)
+
     @property
     def is_taking(self) -> bool:
         """Whether it has taken a slot, and not yet the event for it."""
@@ -241,7 +245,7 @@ class Demand:
         line: list[tuple[_Share, int, bool]] = []
         limits = []
         takers = 0
-        for share in sorted(level.shares, key=attrgetter("is_taking")):
+        for share in sorted(filter(_Share.matters, level.shares), key=attrgetter("is_taking")):
             inbox = share.inbox
             is_likely = self._is_calm or share.when_used + _FORGET > level.pace.ended
             if not inbox.is_shut or (takers < count and (is_likely or not inbox.is_dormant)):
