@@ -12,6 +12,7 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 from pathlib import Path
 from pprint import pformat
 
@@ -142,7 +143,8 @@ def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     seen = Counter()
     judged = defaultdict(list)
     _prepare()
-    with ProcessPoolExecutor(jobs, initializer=_prepare) as pool:
+    # A spawned process could not import the functions of `__main__`.
+    with ProcessPoolExecutor(jobs, get_context("fork"), initializer=_prepare) as pool:
         results = (pool.map if jobs > 1 else map)(partial(_try, shows, shrinks), names)
         for name, (findings, own_pairs, counts) in zip(names, results, strict=True):
             seen.update(own_pairs)

@@ -6,6 +6,7 @@ import json
 import logging
 import sys
 from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
 from statistics import median
 
 import click
@@ -60,7 +61,8 @@ def main(seeds, jobs, record):
     SEEDS are numbers and ranges, as in `1..50,77`. A *share* is a time as a part of what is allowed.
     """
     results = {}
-    with ProcessPoolExecutor(jobs) as pool:
+    # A spawned process could not import the functions of `__main__`.
+    with ProcessPoolExecutor(jobs, get_context("fork")) as pool:
         tried = (pool.map if jobs > 1 else map)(_try, seeds)
         for seed, (workload, figures) in zip(seeds, tried, strict=True):
             results[seed] = figures

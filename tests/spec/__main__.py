@@ -8,6 +8,7 @@ import traceback
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
+from multiprocessing import get_context
 
 import click
 
@@ -50,7 +51,8 @@ def main(seeds, nodes, jobs, shrunk, table):
     failed = defaultdict(list)
     reached = Counter()
     _prepare()
-    with ProcessPoolExecutor(jobs, initializer=_prepare) as pool:
+    # A spawned process could not import the functions of `__main__`.
+    with ProcessPoolExecutor(jobs, get_context("fork"), initializer=_prepare) as pool:
         results = (pool.map if jobs > 1 else map)(partial(_try, int(nodes)), seeds)
         for seed, (kind, cells) in zip(seeds, results, strict=True):
             reached += cells
