@@ -108,4 +108,6 @@ async def connect(
 async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
     with anyio.move_on_after(retry.timeout_s):
         return await dialer.dial(retry.timeout_s, is_only_try=True)
-    raise Timeout(f"no connection within {retry.timeout_s:g} s; check that the node is reachable")
+    raise Timeout(
+        f"no connection within {retry.timeout_s:g} s; check that the node is reachable, and that its name resolves"
+    )

@@ -173,6 +173,78 @@ async def test_running_jobs_outlive_each_entry_node(three, silent, end):
     assert sorted(starts) == sorted(f"m{n}" for n in range(12))
 
 
+@pytest.mark.parametrize("entry", NAMES)
+async def test_running_jobs_outlive_an_entry_node_that_falls_silent(three, entry, monkeypatch):
+    starts = []
+    entries = [entry]
+    receive = Line.receive_some
+
+    async def receive_if_linked(line, *arguments):  # Otherwise a close would cross the cut.
+        try:
+            return await receive(line, *arguments)
+        finally:
+            await three.hosts.passage(line.remote_host(), "app")
+
+    monkeypatch.setattr(Line, "receive_some", receive_if_linked)
+
+    async def job(one):
+        starts.append(one.message_id)
+        await trio.sleep(25)
+
+    async def dial(host, port):
+        if host != "balancer":
+            await trio.sleep_forever()
+        return AnyioStream(await three.hosts.at("app").open_stream(entries[-1], port))
+
+    busy = Worker()
+    spare = Worker()
+    for worker in (busy, spare):
+        worker.handler("t", group="g", concurrency=12, timeout="10m")(job)
+    async with connect_library(three.any, "balancer:9000", dial) as db, busy.running(db):
+        await publish_everywhere(db)
+        await trio.sleep(5)
+        async with three.library() as direct, spare.running(direct):
+            for connection in list(db._cluster._nodes.open()):  # They all seem alive until now.
+                await connection.call(m.Ping(0))
+            three.hosts.isolate(entry, [*NAMES, "app", "library"])
+            entries.append(next(name for name in NAMES if name != entry))
+            await trio.sleep(25)
+            three.hosts.heal()
+    assert sorted(starts) == sorted(f"m{n}" for n in range(12))
+
+
+async def test_a_lost_entry_address_is_redialled_within_the_reconnect_grace(three):
+    async with through(three, "n1", silent=True) as db:
+        await publish_everywhere(db)
+        first = db._cluster._nodes.some
+        await trio.sleep(10)
+        await trio.aclose_forcefully(first._stream._stream)
+        with trio.fail_after(0.4):
+            while db._cluster._nodes._default.current in {first, None}:  # noqa: ASYNC110
+                await trio.sleep(0.01)
+
+
+async def test_another_cluster_of_the_same_name_gets_nothing(three):
+    """The client's own machine has a cluster at the addresses that the remote one advertises."""
+    async with unstarted_cluster(seed=100) as local:
+        await local.start()
+        await local.topic()
+
+        async def dial(host, port):
+            nodes, name = (three, "n1") if host == "tunnel" else (local, host)
+            return AnyioStream(await nodes.hosts.at("app").open_stream(name, port))
+
+        async with connect_library(three.any, "tunnel:9000", dial) as db:
+            await publish_everywhere(db)
+            await three["n1"].kill()
+            await trio.sleep(3)
+            await three["n1"].start()
+            for number in range(12):
+                await db.publish("t", b"", message_id=f"later{number}")
+        async with local.library() as db:
+            assert [one async for one in db.replay("t")] == []
+
+
 async def test_a_forwarded_port_is_redialled_while_other_addresses_hang(three):
     async with through(three, "n1", silent=True) as db:
         await db.create_topic("u")

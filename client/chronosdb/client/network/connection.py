@@ -46,6 +46,10 @@ DEAD_S: Final = 30.0
 #: Shorter limits in a cluster, so that failover fits within the default request timeout.
 CLUSTER_QUIET_S: Final = 3.0
 CLUSTER_DEAD_S: Final = 7.0
+#: Those of a relayed connection. If its entry node falls silent, a worker must reach that node's
+#: successors within their `lease_grace`.
+RELAYED_QUIET_S: Final = 1.5
+RELAYED_DEAD_S: Final = 4.0
 #: The ping timeout is split into several sleeps. If the application blocks the event loop during
 #: one, the reader catches up during the next, and the node is not mistaken for dead.
 WAITS: Final = 4
@@ -124,6 +128,9 @@ class Connection:
         standalone = not welcome.address
         self._quiet_s = QUIET_S if standalone else CLUSTER_QUIET_S
         self._dead_s = DEAD_S if standalone else CLUSTER_DEAD_S
+        if welcome.relayed_by:
+            self._quiet_s = RELAYED_QUIET_S
+            self._dead_s = RELAYED_DEAD_S
 
     @property
     def received_s(self) -> float:

@@ -9,8 +9,9 @@ import anyio
 
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.connection_log import ConnectionLog
-from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
+from chronosdb.client.network.dialer import Dialer, new_race
 from chronosdb.client.network.retry import Redial, Retry
+from chronosdb.client.network.routes import of_instance
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
@@ -103,13 +104,20 @@ class DefaultConnection:
         An address that no node advertises, such as a load balancer's, may be the only one that
         works. So it does not wait for its turn while the others time out.
         """
+        known = self._dialer.known_addresses
+
+        async def any_node() -> Connection:
+            connection = await self._dialer.dial()
+            may_differ = known.entry is None or connection.dialled in known.given
+            return await of_instance(connection, 0 if may_differ else lost.welcome.instance)
+
         if lost.dialled is None or lost.welcome.address in {"", str(lost.dialled)}:
-            return await self._dialer.dial()
+            return await any_node()
         again = partial(self._dialer.dial_one, lost.dialled)
         # A client that has needed a relay may never reach the others, so a rejection here is final.
-        final = AuthError if self._dialer.known_addresses.entry else ()
+        final = AuthError if known.entry else ()
         race = new_race(lambda errors: errors[-1] if isinstance(errors[-1], final) else errors[0])
-        return await race.with_fallback(self._dialer.dial, again, HEAD_START_S, repeats=True)
+        return await race.with_fallback(any_node, again, self._dialer.head_start_s, repeats=True)
 
     def _change(self, connection: Connection | None, failure: ChronosError | None) -> None:
         self.current = connection

@@ -31,8 +31,10 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 DIAL_S: Final = 5.0
 #: After waiting this long for a lookup, the other addresses get their turn.
 _LOOKUP_TURN_S: Final = 1.0
-#: How long the preferred way to a node is tried alone.
-HEAD_START_S: Final = 0.5
+#: How long the direct way to a node is tried alone: at first, and once the client has needed a relay.
+#: A worker must be back within a node's `reconnect_grace` to keep its leases.
+_HEAD_START_S: Final = 0.5
+_SHORT_HEAD_START_S: Final = 0.05
 #: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
 
@@ -49,6 +51,11 @@ class Dialer:
     tls: ssl.SSLContext | None = None
     #: Gets the nodes' times. None if the client's clock is never corrected.
     clock: WallClock | None = None
+
+    @property
+    def head_start_s(self) -> float:
+        """How long advertised addresses are tried before one that is known to work."""
+        return _SHORT_HEAD_START_S if self.known_addresses.entry else _HEAD_START_S
 
     async def dial(self, within_s: float = math.inf, *, is_only_try: bool = False) -> Connection:
         """Connect to the first known address that completes the handshake.

@@ -176,7 +176,10 @@ class ConnectionPool:
         return entry
 
     async def _dial(self, text: str) -> Connection:
-        connection = await self._routes.dial(text, self._cluster_id)
+        # Otherwise the cluster may have been restored since the client's last contact.
+        is_certain = self.some is not None or self._dialer.known_addresses.entry is not None
+        instance = self._instance if is_certain else 0
+        connection = await self._routes.dial(text, self._cluster_id, instance)
         self._on_connect(connection)
         return connection
 

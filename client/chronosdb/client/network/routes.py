@@ -10,16 +10,13 @@ from typing import Final
 
 from chronosdb.client.network.addresses import MAX_ADDRESSES
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.dialer import HEAD_START_S, Dialer, new_race
+from chronosdb.client.network.dialer import Dialer, new_race
 from chronosdb.client.network.known_addresses import address_of
 from chronosdb.client.runtime.log import log
 from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionLost, ProtocolError
 
 #: The detail of an error that holds the address of a node that runs, but is out of reach.
 UNREACHABLE: Final = "unreachable"
-#: The head start of the direct way once it has failed. A worker must be back within a node's
-#: `reconnect_grace` to keep its leases.
-_SHORT_HEAD_START_S: Final = 0.05
 _TOO_OLD: Final = "the node that this client reaches is too old to relay"
 
 
@@ -38,8 +35,11 @@ class Routes:
         self._attempts: Counter[str] = Counter()
         self._has_logged = False
 
-    async def dial(self, text: str, cluster_id: str) -> Connection:
-        """Connect to the node of this cluster that advertises `text`, or raise ChronosError."""
+    async def dial(self, text: str, cluster_id: str, instance: int) -> Connection:
+        """Connect to the node of this cluster that advertises `text`, or raise ChronosError.
+
+        Unless `instance` is 0, a node that is dialled directly must be of that instance.
+        """
         address = address_of(text)
         if address is None:
             raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
@@ -48,7 +48,8 @@ class Routes:
         async def direct() -> Connection:
             nonlocal is_refused
             try:
-                return await _checked(await self._dialer.dial_one(address), text, cluster_id)
+                connection = await of_instance(await self._dialer.dial_one(address), instance)
+                return await _checked(connection, text, cluster_id)
             except ChronosError as error:
                 is_refused = not isinstance(error, ConnectionLost | ProtocolError)
                 raise
@@ -60,8 +61,9 @@ class Routes:
 
         race = new_race(partial(self._explain, text))
         has_failed = self._known.entry is not None
-        head_start_s = _SHORT_HEAD_START_S if has_failed else HEAD_START_S
-        connection = await race.with_fallback(direct, relayed, head_start_s, repeats=has_failed)
+        connection = await race.with_fallback(
+            direct, relayed, self._dialer.head_start_s, repeats=has_failed
+        )
         if connection.dialled != address:
             self._known.entry = connection.dialled
         if connection.welcome.relayed_by and not self._has_logged:
@@ -113,6 +115,18 @@ class Routes:
         error = type(direct)(f"{direct.message}; {why}", details=details)
         error.retryable = True
         return error
+
+
+async def of_instance(connection: Connection, instance: int) -> Connection:
+    """Return `connection`, unless it leads to another cluster of the same name. 0 allows any.
+
+    An address that a remote cluster advertises can be that of a cluster on the client's machine.
+    """
+    if instance and connection.welcome.instance not in {0, instance}:
+        problem = f"the node at {connection.dialled} belongs to another cluster of the same name"
+        await connection.discard(ConnectionLost(problem))
+        raise connection.loss()
+    return connection
 
 
 async def _checked(connection: Connection, text: str, cluster_id: str) -> Connection:

@@ -31,7 +31,7 @@ def check_not_nested(disk: Disk, data_dir: str) -> None:
         if _is_store(disk, other) and not _is_in_use(disk, other):
             problem = (
                 f"{path} has no store, but {other} has one: open it with --data-dir"
-                f" {shlex.quote(other)}. For a new store, choose a directory elsewhere"
+                f" {shlex.quote(other)}. CHRONOS_DATA_DIR sets that too. For a new store, choose a directory elsewhere"
             )
             raise ConfigError([problem])
 
