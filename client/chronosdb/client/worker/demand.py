@@ -88,6 +88,10 @@ class _Share:
     #: `Intake.asked` at the last tick.
     asked: int = 0
 
+    def is_racing(self, level: _Pace) -> bool:
+        """Tell whether it has made very many calls since the last tick."""
+        return self.intake.asked - self.asked > 8 * _STRIDE * level.slots
+
     def matters(self) -> bool:
         """Tell whether it has windows to set, or events that can take a turn."""
         return bool(self.inbox.outdated or self.inbox.credits.buffered or self.inbox.credits.held)
@@ -177,7 +181,7 @@ class Demand:
             for share in level.shares:
                 inbox = share.inbox
                 own = share.pace
-                is_racing = share.intake.asked - share.asked > 8 * _STRIDE * pace.slots
+                is_racing = share.is_racing(pace)
                 share.intake.stride = _STRIDE if is_racing and not had_slow else 1
                 share.asked = share.intake.asked
                 is_busy = not share.intake.waiting and own.within(_SLOW_S) < own.slots
@@ -224,6 +228,8 @@ class Demand:
         if self._has_slow:
             self._active.fire()
             self._update()
+        elif share.is_racing(own.pace):  # A short burst may be over before the next tick.
+            share.intake.stride = _STRIDE
 
     def _update(self) -> None:
         """Give the turns to one priority after another."""
