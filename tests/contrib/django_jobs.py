@@ -14,6 +14,7 @@ from pathlib import Path
 
 from django.core.cache import caches
 from django.db import connection
+from django.urls import get_script_prefix
 from django.utils import timezone, translation
 
 from chronosdb.contrib.django import current_event
@@ -22,6 +23,11 @@ from tests.contrib.django_site import FRAMEWORK
 
 task = import_module(FRAMEWORK).task
 signals = import_module(f"{FRAMEWORK}.signals")
+
+
+@task
+def script_prefix():
+    return get_script_prefix()
 
 
 @task

@@ -331,6 +331,14 @@ def test_an_async_task_can_succeed_after_its_timeout(jobs, site, tmp_path):
 
 
 @pytest.mark.long
+def test_a_task_has_the_projects_script_prefix(jobs, site):
+    with (site.directory / "settings.py").open("a") as file:
+        file.write("FORCE_SCRIPT_NAME = '/shop'")
+    with site.worker():
+        assert finished(jobs.script_prefix.enqueue()).return_value == "/shop/"
+
+
+@pytest.mark.long
 def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(jobs, site, tmp_path):
     with site.worker() as worker:
         result = jobs.convert_in_a_child.enqueue(str(tmp_path))

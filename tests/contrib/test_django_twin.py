@@ -98,9 +98,9 @@ def count_connections(postgresql, memcached, redis_url):
         query = "SELECT datname, count(*) FROM pg_stat_activity WHERE usename > '' GROUP BY 1"
         by_name = dict(sql.execute(query).fetchall())
     with closing(Memcached(memcached)) as one, redis.from_url(redis_url) as other:
-        # Leave out this look, memcached's listener, and the wait for Redis and its visitor.
+        # Leave out this look, and the wait for Redis and its visitor.
         return {name: by_name[name] for name in DATABASES} | {
-            "memcached": one.stats()[b"curr_connections"] - 2,
+            "memcached": one.stats()[b"curr_connections"] - 1,
             "redis": other.info()["total_connections_received"] - 3,
         }
 

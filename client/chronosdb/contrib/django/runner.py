@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.core.cache import caches
+from django.urls import get_script_prefix, set_script_prefix
 from django.utils import timezone
 
 from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLater, Seams
@@ -54,6 +55,8 @@ class Runner:
         #: Whether the worker has been told to stop by a signal.
         self.is_signalled = False
         self._has_forked = False
+        #: Django sets it for the main thread, and for each request of a web server's thread.
+        self._script_prefix = get_script_prefix()
 
     def note_fork(self) -> None:
         """Record that this process has forked a child, which the worker's stop signal can kill."""
@@ -66,6 +69,7 @@ class Runner:
 
     def run_task(self, event: SyncDelivery) -> None:
         """Run the task of an event, unless it has finished before."""
+        set_script_prefix(self._script_prefix)
         if _WATCHES in event.meta:
             with databases.fresh_connections(), _waiting_out_outages():
                 self._report_if_abandoned(event)
