@@ -354,8 +354,7 @@ class Inbox:
                     continue
             starts = None if reserves else chunk.starts
             if starts is not None:
-                if chunk.number + stop > starts.announced:
-                    stop = starts.announced - chunk.number
+                stop = min(stop, starts.announced - chunk.number)
                 if stop <= start or now_s >= starts.connection.fresh_until_s:
                     break
             chunk.check_for_suspend()
