@@ -60,17 +60,18 @@ async def test_a_worker_serves_every_partition(scene):
 
 @pytest.mark.soak
 async def test_running_jobs_outlive_a_failover_and_a_split(scene, node):
-    await scene.create(3)
+    # HTTP clients report no leases, so after a crash a split waits for one ack timeout.
+    await scene.create(3, ack_timeout_ms=30_000)
     await scene.publish(dict.fromkeys(NAMES, scene.gated))
     await scene.start(concurrency=24)
     await until(lambda: len(scene.ids()) == len(NAMES))
     node.others[0].kill()
     await trio.sleep(3)
     await trio.to_thread.run_sync(node.others[0].start)
-    with trio.fail_after(60):
+    with trio.fail_after(120):
         while (await scene.db.cluster.status()).behind:  # noqa: ASYNC110 - polls the node
             await trio.sleep(0.2)
-    await scene.db.split_topic(scene.topic, 6)
+        await scene.db.split_topic(scene.topic, 6)
     scene.open_gate()
     await scene.drained()
     assert sorted(scene.ids()) == NAMES
