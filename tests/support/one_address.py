@@ -13,7 +13,7 @@ from tests.support.machines import connect_library
 from tests.support.raw_client import RawClient
 
 
-def through(nodes, *entries, silent=False, **options):
+def through(nodes, *entries, silent=False, dial_s=0, **options):
     """Connect through a balancer of `entries`. Other names fail, or with `silent` never answer."""
     turns = cycle(entries)
 
@@ -22,6 +22,7 @@ def through(nodes, *entries, silent=False, **options):
             if silent:
                 await trio.sleep_forever()
             raise OSError("unknown name")
+        await trio.sleep(dial_s)
         for _ in entries:
             with suppress(OSError):
                 return AnyioStream(await nodes.hosts.at("app").open_stream(next(turns), port))

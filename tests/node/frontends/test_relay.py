@@ -137,9 +137,9 @@ async def test_without_relaying_the_error_has_the_remedy(name):
     assert "majority" not in str(raised.value)
 
 
-@pytest.mark.parametrize("silent", [False, True])
+@pytest.mark.parametrize(("silent", "dial_s"), [(False, 0), (True, 0), (False, 1)])
 @pytest.mark.parametrize("end", ["kill", "stop"])
-async def test_running_jobs_outlive_each_entry_node(three, silent, end):
+async def test_running_jobs_outlive_each_entry_node(three, silent, dial_s, end):
     starts = []
     release = trio.Event()
 
@@ -152,7 +152,7 @@ async def test_running_jobs_outlive_each_entry_node(three, silent, end):
     for worker in (busy, spare):
         worker.handler("t", group="g", concurrency=12, timeout="10m")(job)
     async with (
-        through(three, *NAMES, silent=silent) as db,
+        through(three, *NAMES, silent=silent, dial_s=dial_s) as db,
         three.library() as direct,
         trio.open_nursery() as tasks,
     ):
@@ -211,6 +211,38 @@ async def test_running_jobs_outlive_an_entry_node_that_falls_silent(three, entry
             await trio.sleep(25)
             three.hosts.heal()
     assert sorted(starts) == sorted(f"m{n}" for n in range(12))
+
+
+async def test_a_killed_workers_jobs_move_as_soon_as_a_direct_ones(three):
+    starts = []
+    lines = []
+
+    async def job(one):
+        starts.append(one.message_id)
+        await trio.sleep(10)
+
+    async def dial(host, port):
+        if host != "balancer" or starts:
+            raise OSError("unknown name")
+        lines.append(await three.hosts.at("app").open_stream("n1", port))
+        return AnyioStream(lines[-1])
+
+    busy = Worker()
+    spare = Worker()
+    for worker in (busy, spare):
+        worker.handler("t", group="g", concurrency=12)(job)
+    async with connect_library(three.any, "balancer:9000", dial) as db, busy.running(db):
+        await trio.sleep(2)
+        async with three.library() as direct:
+            await publish_everywhere(direct)
+            await trio.sleep(2)
+            async with spare.running(direct):
+                assert len(starts) == 12
+                assert relayed(three) == 2
+                for line in lines:
+                    await trio.aclose_forcefully(line)
+                await trio.sleep(2)
+                assert len(starts) == 24
 
 
 async def test_a_lost_entry_address_is_redialled_within_the_reconnect_grace(three):

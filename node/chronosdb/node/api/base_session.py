@@ -115,6 +115,11 @@ class BaseSession:
         owns = any(one.mode == "ordered" and one.partitions for one in members)
         return owns and not any(map(self._backend.consumers.count_leases, members))
 
+    def note_lost_relay(self) -> None:
+        """Record that the connection has ended with the node that relayed it."""
+        for member in self._subscriptions.values():
+            member.has_lost_relay = True
+
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
         self.policy.close()

@@ -48,6 +48,7 @@ class Tunnel(RelayStream):
         self._opener = Opener(keys[1])
         self._is_linked = is_linked
         self._client = _Client()
+        self._has_client_left = False
         self._sending = trio.Lock()
         #: The rest of a frame that `send_now` has begun, and the length of that frame's data.
         self._unsent = b""
@@ -71,6 +72,10 @@ class Tunnel(RelayStream):
     @override
     def relayed_by(self) -> str:
         return self._peer
+
+    @override
+    def has_lost_relay(self) -> bool:
+        return not self._has_client_left
 
     @override
     def remote_host(self) -> str:
@@ -139,7 +144,9 @@ class Tunnel(RelayStream):
 
     @override
     async def send_eof(self) -> None:
+        """Tell the target that the client has closed. A bare end means that this node is gone."""
         async with self._sending:
+            await self._transport.send_all(self._sealer.seal(Channel.CLIENT, b""))
             await self._transport.send_eof()
 
     @override
@@ -157,6 +164,9 @@ class Tunnel(RelayStream):
             return body
         if channel != Channel.CLIENT:
             raise BadFrame(f"a relayed connection has a frame on channel {channel}")
+        if not body:
+            self._has_client_left = True
+            return b""
         try:
             self._client = _CLIENT.decode(body)
         except UNREADABLE as error:

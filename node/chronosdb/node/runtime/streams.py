@@ -89,6 +89,10 @@ class Stream(trio.abc.HalfCloseableStream):
         """Return the node that relays this client's connection, or "" if it is direct."""
         return ""
 
+    def has_lost_relay(self) -> bool:
+        """Return whether a connection that has ended was ended by its relay, and not by the client."""
+        return False
+
     def discard_unsent_on_close(self) -> None:
         """Make `aclose` drop the data that the other side has not received."""
 

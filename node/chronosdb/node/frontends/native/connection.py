@@ -153,6 +153,8 @@ class Connection:
             self._outbox.close()
             self._intake.close()
             self._next = None
+            if self._protocol.state is State.OPEN and self._stream.has_lost_relay():
+                self._requests.session.note_lost_relay()
             self._protocol = Session(Role.SERVER)  # Frees its buffer without the garbage collector.
             self._requests.close()
             await trio.aclose_forcefully(self._stream)

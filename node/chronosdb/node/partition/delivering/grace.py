@@ -287,7 +287,7 @@ class Grace:
         """End a departed member's leases, unless it may be about to reconnect.
 
         A member that lost its connection, and is able to report leases, keeps them for
-        `_reconnect_ms`.
+        `_reconnect_ms`. If a node has failed on the way to it, it gets as long as after a failover.
         """
         self.admitted.discard(member.id)
         can_resume = self._answered.pop(member.id, None) is not None
@@ -298,6 +298,8 @@ class Grace:
             wait_ms = self._reconnect_ms()
             if member.is_evicted:
                 wait_ms = min(wait_ms, RECONNECT_MS)
+            elif member.has_lost_relay:
+                wait_ms = max(wait_ms, self._rules.grace_ms)
             until_ms = self._host.clock.monotonic_ms() + wait_ms
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
             self._host.agenda.after(wait_ms, self._check_deadlines)

@@ -70,6 +70,8 @@ class Member(Protocol):
     has_windows: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
+    #: Whether its connection has ended with the node that relayed it, so that it is probably alive.
+    has_lost_relay: bool = False
     #: The number of events that it has been sent.
     sent: int = 0
     #: None if it may be sent as many events as it has credits, in any group.
