@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import sys
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -136,7 +137,7 @@ async def _watch(
     samples = Samples()
     began_s = trio.current_time()
     steps = max(2, min(_SAMPLES, int(seconds / 5)))
-    with click.progressbar(range(1, steps + 1), file=click.get_text_stream("stderr")) as bar:
+    with click.progressbar(range(1, steps + 1), file=sys.stderr) as bar:
         for step in bar:
             await trio.sleep_until(began_s + seconds * step / steps)
             readings = {}
