@@ -19,7 +19,7 @@ from celery.schedules import BaseSchedule, crontab, schedule
 from chronosdb.client import InvalidArgument, Timeout
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import Scheduler
-from chronosdb.contrib.celery.beat_store import CLAIM_MS
+from chronosdb.contrib.celery.beat_store import CLAIM_MS, BeatRelease, BeatStore, EntryId
 from chronosdb.contrib.celery.names import uuid_of
 from chronosdb.contrib.celery.occurrences import ask, following, upcoming
 from tests.contrib.celery_support import Site, close_clients
@@ -270,6 +270,28 @@ def test_a_subclass_of_crontab_rests_after_a_run_in_a_repeated_hour():
 def test_recent_occurrences_are_all_due_and_of_old_ones_the_last():
     assert upcoming(schedule(1), 1_000_000, 1_030_500) == 1_001_000
     assert upcoming(schedule(1), 1_000_000, 9_000_000_500) == 9_000_000_000
+
+
+def test_a_starting_process_does_not_overwrite_a_run_that_another_sends_meanwhile(db, name):
+    now_ms = int(dt.datetime.now(dt.UTC).timestamp() * 1000)
+    running = BeatStore(db, name, "app")
+    running.create()
+
+    def send():
+        with db.transaction() as tx:
+            running.record(tx, EntryId("e", "task", "celery"), "e", sent_ms[-1] + 100, None)
+        sent_ms.append(sent_ms[-1] + 100)
+
+    class Overtaken(BeatStore):
+        def last_ms(self, key):
+            last_ms = super().last_ms(key)
+            send()
+            return last_ms
+
+    sent_ms = [running.resume("e", "e", "UTC", [], now_ms)]
+    releases = [BeatRelease("UTC", {"e": "e"}, now_ms)]
+    Overtaken(db, name, "app").resume("e", "e", "UTC", releases, now_ms)
+    assert running.last_ms("e") == sent_ms[-1]
 
 
 @pytest.mark.soak

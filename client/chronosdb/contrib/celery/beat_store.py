@@ -118,9 +118,8 @@ class BeatStore:
         keys = {one.keys[name] for one in releases if one.zone == zone and name in one.keys}
         # If the key is in no release, the entry's task has changed, and it continues from the
         # earlier entry of its name.
-        if key in keys:
-            keys = {key}
-        known = [last_ms for last_ms in map(self.last_ms, keys) if last_ms is not None]
+        runs_ms = [stored_ms] if key in keys else map(self.last_ms, keys)
+        known = [last_ms for last_ms in runs_ms if last_ms is not None]
         # A run that is much newer than all releases was sent by 0.4.0, which records no release.
         if stored_ms is not None and all(one.seen_ms + _ENDED_MS < stored_ms for one in releases):
             known.append(stored_ms)
