@@ -10,8 +10,11 @@ import io
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, final
 
+from chronosdb.node.commands.log import find_live_logs
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
+from chronosdb.wal import DataDir
+from chronosdb.wal.truncation import finish_reset
 from tests.proof.dump import dump, topic_names
 from tests.proof.history import Outcome, Recorder, read_history
 
@@ -116,6 +119,8 @@ def _logs(disks: Sequence[MemoryDisk], topic: str) -> Iterator[list[dict[str, An
     for disk in disks:
         topics |= topic_names(disk, DATA_DIR)
     for disk in disks:
+        for directory in find_live_logs(disk, DataDir(DATA_DIR).partitions):
+            finish_reset(disk, directory, None)  # As a restart would. The disk is a copy.
         sink = io.BytesIO()
         dump(Recorder(sink, lambda: 0, lambda: 0), disk, DATA_DIR, topics)
         lines = read_history(sink.getvalue().splitlines(keepends=True))
