@@ -59,6 +59,20 @@ async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, di
 
 
 @pytest.mark.long
+async def test_a_drained_raft_leader_does_not_wait_for_a_successor_whose_disk_hangs(clock, disks):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic()
+        await nodes["n3"].mode.metadata.transfer("n3")
+        await trio.sleep(3)
+        disks.slow(nodes["n1"], inf, 20)
+        await db.cluster.drain("n3")
+        with trio.fail_after(8):
+            for number in range(12):
+                await db.publish("t", b"x", message_id=f"m{number}")
+        await trio.sleep(20)
+
+
+@pytest.mark.long
 async def test_requests_that_wait_for_a_hung_disk_are_sent_to_the_new_leader(nodes, disks):
     sick = nodes[(await nodes.topic(partitions=1)).leaders[0]]
     client = await sick.connect()

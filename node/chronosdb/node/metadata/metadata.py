@@ -523,7 +523,7 @@ class Metadata:
     async def transfer(self, to: str, *, once: bool = False) -> None:
         """Transfer the Raft leadership to voter `to`, and wait until this node sees it lead.
 
-        With `once`, the election of any other node ends the wait too.
+        With `once`, it makes one attempt, and the election of any other node ends the wait too.
 
         Raises:
             Timeout: the transfer did not complete.
@@ -532,7 +532,7 @@ class Metadata:
         def is_done() -> bool:
             return self.leader == to or (once and self.leader not in {None, self._node_id})
 
-        with trio.move_on_after(_SUBMIT_TIMEOUT_S):
+        with trio.move_on_after(_ATTEMPT_S if once else _SUBMIT_TIMEOUT_S):
             while not is_done():
                 await self._request_transfer(to)
                 with trio.move_on_after(_ATTEMPT_S):
