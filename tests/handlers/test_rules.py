@@ -241,6 +241,26 @@ def test_a_frozen_worker_excuses_only_the_events_that_it_may_have_held(start_s, 
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(
+    ("late", "wait_s", "has_worked", "is_broken"),
+    [
+        ([A], 2, False, False),
+        ([A], 5, False, True),
+        ([A], 2, True, True),
+        ([A, B], 2, False, True),
+    ],
+)
+def test_a_worker_that_froze_before_its_first_event_keeps_one_for_an_ack_timeout(
+    late, wait_s, has_worked, is_broken
+):
+    starts = [(job, 20 + wait_s + job.seconds * n, 1) for n, job in enumerate(late)]
+    program, history = case([(FLOOD[0][0], 0, int(not has_worked)), *starts], workers=2)
+    for job in late:
+        history.publishes[job] = replace(history.publishes[job], called_s=20, acked_s=20, due_s=20)
+    history.lives[0].stalls.append((10, 50))
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 def _killed_twice(jobs, starts, workers):
     """Return a case in which the last two workers die at 1 and 2 s, each while it runs `jobs`."""
     crashes = [(job, n, workers + n) for n in range(2) for job in jobs]

@@ -26,6 +26,8 @@ _ANNOUNCED = 4
 _ANNOUNCED_S = 0.25
 #: How long a pull waits for events.
 _PULL_S = 5.0
+#: The topics of other priorities have the default.
+_SIDE_ACK_TIMEOUT_S = 30.0
 
 
 class _Wait(NamedTuple):
@@ -161,7 +163,28 @@ class _KeptByFrozen:
                 if is_kept and len(own | {job}) <= self._announced(life, stall[0]):
                     own.add(job)
                     return True
+                is_first = self._is_first_delivery(job, life, stall, end_s)
+                if is_first and len(own | {job}) <= life.plan.concurrency:
+                    own.add(job)
+                    return True
         return False
+
+    def _is_first_delivery(self, job, life: Life, stall, end_s):
+        """Tell whether a job may have gone to a frozen worker whose silence no node was watching.
+
+        A node applies a topic's ack timeout only to members that have received its events.
+        """
+        view = self._view
+        publish = view.history.publishes[job]
+        timeout_s = _SIDE_ACK_TIMEOUT_S if job.is_side else view.program.ack_timeout_s
+        due_s = max(publish.called_s, publish.due_s)
+        lost_s = min([stall[1], due_s + timeout_s / 2, *life.evicted_s])
+        return (
+            stall[0] < due_s < stall[1]
+            and not any(one.life is life and one.start_s <= stall[0] for one in view.main_calls)
+            and lost_s <= view.first_start_s(job)
+            and end_s < min(stall[1], due_s + timeout_s) + MOVE_S
+        )
 
     def _announced(self, life: Life, time_s):
         """Return how many starts a worker may have announced just before it froze."""
