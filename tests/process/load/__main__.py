@@ -68,7 +68,7 @@ def _described(name: str, fault: Fault) -> str:
 @click.option("--node-options", default="", help="Such as '--fsync periodic', which loses data.")
 @click.option("--soak", is_flag=True,
               help="Inject no faults, but use every entrance of three secure nodes, and fail if a"
-              " process exits or keeps growing. Give it an hour or more.")  # fmt: skip
+              " process exits or keeps growing. Give it two hours.")  # fmt: skip
 @click.option("--workers", type=click.IntRange(1, 4), default=1, help="Per node, with --soak.")
 @click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")
