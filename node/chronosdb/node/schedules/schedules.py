@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,6 +50,8 @@ from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.meta import decode_meta
+
+logger = logging.getLogger(__name__)
 
 #: The header with which `chronosdb.contrib.django` marks the schedules that its workers manage.
 DECLARED_BY: Final = "django_schedule_of"
@@ -354,8 +357,14 @@ class Schedules:
             now_ms = self._env.clock.now_ms()
             if request.paused:
                 # Pausing must work even when the partitions reject publishes.
-                with suppress(ChronosError):
+                try:
                     await self.scheduler.publish_overdue(name, now_ms)
+                except ChronosError as error:
+                    logger.warning(
+                        "pausing schedule %s skips any overdue occurrences that are not stored: %s",
+                        name,
+                        error,
+                    )
                 await self._pause_and_cancel(name, now_ms)
             else:
                 await self._change(
