@@ -14,7 +14,15 @@ import click
 from tests.tidy.repository import ROOT, SOURCE_FOLDERS
 
 #: The commits of the releases whose tests run, the newest first.
-RELEASES: Final = ("4b901be1", "e9666b98", "b0dd81d9", "331f9415", "125d5f5a", "7a1395b0")
+RELEASES: Final = (
+    "ca23d066",
+    "4b901be1",
+    "e9666b98",
+    "b0dd81d9",
+    "331f9415",
+    "125d5f5a",
+    "7a1395b0",
+)
 
 #: These reach a node only through the network.
 _THROUGH_SOCKETS: Final = (
