@@ -32,6 +32,8 @@ class FeatureLevel(IntEnum):
     V5 = 5
     #: Version 0.7.0.
     V6 = 6
+    #: Version 0.10.0.
+    V7 = 7
 
 
 #: The highest level that this version supports.
