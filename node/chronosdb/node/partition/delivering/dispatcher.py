@@ -19,8 +19,9 @@ import trio
 from chronosdb.node.partition.delivering import lent
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.expiring import Expirer
-from chronosdb.node.partition.delivering.failures import FailureWriter
+from chronosdb.node.partition.delivering.failures import TIMED_OUT, FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
@@ -562,10 +563,8 @@ class Dispatcher:
         """
         queue = group.queue
         due_ms = queue.next_event_ms(now)
-        if due_ms is not None and due_ms <= now.wall_ms:
-            group.expire(now)
-        if group.borrowed:
-            group.borrowed.expire(group.pool.members, group.grace.is_lost)
+        if (due_ms is not None and due_ms <= now.wall_ms) or group.borrowed:
+            group.end_leases(Reason.TIMED_OUT, TIMED_OUT)
         if group.stops is not None:
             group.settle_stopped()
         if self.sender.send(group, now):

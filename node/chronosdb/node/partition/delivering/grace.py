@@ -27,6 +27,7 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.borrowed import Borrowed
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
@@ -87,7 +88,7 @@ class _Group(Protocol):
     @property
     def leases(self) -> GroupQueue | Borrowed: ...
     def ack(self, runs: Sequence[Run], outcome: Outcome, *, member: int) -> None: ...
-    def release(self, member: Member, *, orderly: bool) -> None: ...
+    def release(self, member: Member, reason: Reason) -> None: ...
     def resumed(self, member: Member) -> None: ...
 
 
@@ -304,7 +305,7 @@ class Grace:
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
             self._host.agenda.after(wait_ms, self._check_deadlines)
         else:
-            self._release(member, orderly=orderly)
+            self._release(member, Reason.INTERRUPTED if orderly else Reason.WORKER_LOST)
 
     def _reconnect_ms(self) -> int:
         """Return how long a member's leases outlast its connection."""
@@ -416,16 +417,16 @@ class Grace:
         member.handed_over.pop(self._host.partition, None)
         if (absence := self._absent.pop(member.entry, None)) is not None:
             for connection in absence.connections:
-                self._release(connection, orderly=True)
+                self._release(connection, Reason.UNREPORTED)
         if member.entry in self._awaited:
             self._awaited.remove(member.entry)
             self.is_complete = not self._awaited and not self._had_legacy
             self.review()
         self._host.wake()
 
-    def _release(self, member: Member, *, orderly: bool) -> None:
+    def _release(self, member: Member, reason: Reason) -> None:
         """End a member's leases, and remove its roster entry if no other member shares that."""
-        self._group.release(member, orderly=orderly)
+        self._group.release(member, reason)
         if self._members.pop(member.id, None) is not None:
             self._sharers[member.entry] -= 1
             self._remove_if_unused(member.entry)
@@ -468,7 +469,7 @@ class Grace:
         entries = list(islice(overdue, _RELEASES_PER_CALL))
         for entry in entries:
             for connection in self._absent.pop(entry).connections:
-                self._release(connection, orderly=False)
+                self._release(connection, Reason.WORKER_LOST)
         if len(entries) == _RELEASES_PER_CALL:
             self._host.agenda.soon(self._check_deadlines)
             return

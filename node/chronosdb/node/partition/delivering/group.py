@@ -18,7 +18,8 @@ from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.buffers import Buffers
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
+from chronosdb.node.partition.delivering.endings import Held, Reason
+from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
@@ -67,8 +68,20 @@ FORMER_HOLDER: Final = 0
 PARENT: Final = -1
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
+#: The reasons that are neither a failure nor a crash, and whether each raises the attempt number.
+#: None means that it does if the lease says that the event has started.
+_COUNTS_ATTEMPT: Final = {
+    Reason.UNSTARTED: False,
+    Reason.RETURNED: None,
+    Reason.INTERRUPTED: True,
+    Reason.UNREPORTED: True,
+}
 
 PassOn: TypeAlias = Callable[["Group", Sequence[Run], Outcome, ChronosError | None], None]
+
+
+def ignore(_: ChronosError | None) -> None:
+    """Do nothing. This is the completion callback for log writes that nobody waits for."""
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
@@ -459,18 +472,64 @@ class Group:
             if held and self.rules.is_ordered and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 
-    def release(self, member: Member, *, orderly: bool) -> None:
+    def end_leases(
+        self,
+        reason: Reason,
+        cause: Cause,
+        held: Held | None = None,
+        outcome: Outcome = ignore,
+    ) -> bool:
+        """End leases without an ack, and queue their events. No other function does that.
+
+        `held` names leases of the member in `cause`, or without one, of the parent partition. By
+        default, all of that member's leases end, or without one, all that are overdue. Return
+        whether any delivery has failed. If so, `outcome` is called once that is recorded.
+        """
+        now = self.host.clock.instant()
+        member = cause.member
+        failures: list[Failure] = []
+        if held is not None:
+            for run in held.runs:
+                failures += self._end_run(reason, cause, held, run, now.wall_ms)
+        elif member is None:
+            failures = self.queue.expire(now, self.host.unit(), self.grace.is_lost)
+            if self.borrowed:
+                self.borrowed.expire(self.pool.members, self.grace.is_lost)
+        elif reason in _COUNTS_ATTEMPT or not member.cooperative:
+            self.leases.release(member.id, now.wall_ms)
+        else:
+            failures = self.leases.crash(member.id, now.wall_ms, self.host.unit())
+        if failures:
+            self._record_failures(failures, cause, outcome)
+        return bool(failures)
+
+    def _end_run(
+        self, reason: Reason, cause: Cause, held: Held, run: Run, now_ms: int
+    ) -> list[Failure]:
+        """End the leases on one of the runs in `held`, and return the failed deliveries."""
+        lease = *run, cause.member.id if cause.member else PARENT, held.attempt
+        if reason in {Reason.NACKED, Reason.TIMED_OUT}:
+            return self.queue.fail(
+                *lease,
+                now_ms=now_ms,
+                unit=self.host.unit(),
+                delay_ms=held.delay_ms,
+                final=held.is_final,
+                counts=cause.counts,
+            )
+        if reason not in _COUNTS_ATTEMPT:
+            return self.leases.abort(*lease, now_ms=now_ms, unit=self.host.unit())
+        due_ms = now_ms + (held.delay_ms or 0)
+        self.leases.requeue(*lease, now_ms=due_ms, counts_attempt=_COUNTS_ATTEMPT[reason])
+        return []
+
+    def release(self, member: Member, reason: Reason) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         self.return_requests.remove(member)
         if self.buffers is not None:
             self.buffers.remove(member)
-        now_ms = self.host.clock.now_ms()
-        if orderly or not member.cooperative:
-            self.leases.release(member.id, now_ms)
-        else:
-            failures = self.leases.crash(member.id, now_ms, self.host.unit())
-            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
-                self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
+        with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
+            self.end_leases(reason, Cause(_CRASHED, member=member))
         self.host.wake()
 
     def requeue(
@@ -496,18 +555,12 @@ class Group:
             self.pool.note_backlog(self.host.wake, has_events=True)
             self._turn = self._former_turn
             self.wait_for_members()
-        now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
-        for run in runs:
-            if cause == "crashed":
-                unit = self.host.unit()
-                failures = self.leases.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
-                self.record_failures(failures, Cause(_CRASHED, member=member), ignore)
-                continue
-            if cause == "unstarted" and member.has_windows and not self.rules.is_ordered:
-                isolation.put_off(self.queue, member, run, attempt, now_ms)
-            counts = True if cause == "interrupted" else None
-            self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=counts)
+        reason = Reason.RETURNED if cause == "unstarted" else Reason(cause)
+        of_member = Cause(_CRASHED, member=member)
+        if cause == "unstarted" and member.has_windows and not self.rules.is_ordered:
+            self.end_leases(reason, of_member, isolation.put_off(self.queue, runs, attempt))
+        self.end_leases(reason, of_member, Held(runs, attempt))
         returned = held - self.queue.in_flight(member.id)
         if cause == "unstarted" and self.gate is not None:
             self.gate.refund(returned)
@@ -519,10 +572,8 @@ class Group:
 
     def requeue_unstarted(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
         """Requeue events that are known not to have started, keeping their attempt number."""
-        now_ms = self.host.clock.now_ms()
         held = self.queue.in_flight(member.id)
-        for run in runs:
-            self.leases.requeue(*run, member.id, attempt, now_ms=now_ms, counts_attempt=False)
+        self.end_leases(Reason.UNSTARTED, Cause("", member=member), Held(runs, attempt))
         if self.gate is not None:
             self.gate.refund(held - self.queue.in_flight(member.id))
         self.host.wake()
@@ -688,20 +739,10 @@ class Group:
                 return
         # A later correction would mistake a long delay from now for one from before the step.
         self.host.correct_retries(now.wall_ms)
-        failures = self.queue.fail(
-            position,
-            position + 1,
-            member.id,
-            attempt,
-            now_ms=now.wall_ms,
-            unit=self.host.unit(),
-            delay_ms=delay_ms,
-            final=final,
-            counts=counts,
-        )
-        if failures:
-            self.record_failures(failures, cause, outcome)
-        elif self._was_erased([(position, position + 1)]):
+        held = Held([(position, position + 1)], attempt, delay_ms, final)
+        if self.end_leases(Reason.NACKED, cause, held, outcome):
+            return
+        if self._was_erased(held.runs):
             outcome(None)
         else:
             self.host.wake()  # The nack of an event that was acked meanwhile may have freed its key.
@@ -750,11 +791,6 @@ class Group:
         """
         loans = self.saved.loans
         return any(self.host.withdrawn(*run) or (loans and loans.was_erased(*run)) for run in runs)
-
-    def expire(self, now: Instant) -> None:
-        """End the leases whose ack deadline has passed."""
-        failures = self.queue.expire(now, self.host.unit(), self.grace.is_lost)
-        self.record_failures(failures, TIMED_OUT, ignore)
 
     def log_retries(self, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome) -> None:
         """Write RETRY records, and call `outcome` after the last."""
@@ -810,7 +846,7 @@ class Group:
         if self.rules.awaits_commits:
             self.host.wake()
 
-    def record_failures(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
+    def _record_failures(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
         """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
         host = self.host
         error = cause.error if host.failures.is_enabled() else None
@@ -837,10 +873,6 @@ class Group:
             outcome(None)
         if failures:
             host.wake()
-
-
-def ignore(_: ChronosError | None) -> None:
-    """Do nothing. This is the completion callback for log writes that nobody waits for."""
 
 
 def _lease_lost(position: int, attempt: int) -> LeaseLost:

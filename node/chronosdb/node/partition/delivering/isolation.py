@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from chronosdb.node.partition.delivering.endings import Held
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
@@ -64,12 +65,11 @@ def place(
     return [Grant(start, start + 1, attempt)]
 
 
-def put_off(queue: GroupQueue, member: Member, run: Run, attempt: int, now_ms: int) -> None:
-    """Delay the isolated events that a busy worker has handed back, so that it gets others."""
-    for start, stop, level in queue.suspects.split(*run):
-        if level is Suspicion.ISOLATED:
-            due_ms = now_ms + _RETRY_MS
-            queue.requeue(start, stop, member.id, attempt, now_ms=due_ms, counts_attempt=None)
+def put_off(queue: GroupQueue, runs: Sequence[Run], attempt: int) -> Held:
+    """Pick the isolated events that a busy worker hands back. They wait, so that it gets others."""
+    parts = (part for run in runs for part in queue.suspects.split(*run))
+    isolated = [(start, stop) for start, stop, level in parts if level is Suspicion.ISOLATED]
+    return Held(isolated, attempt, _RETRY_MS)
 
 
 def alone_ms(queue: GroupQueue, positions: Sequence[int]) -> int:

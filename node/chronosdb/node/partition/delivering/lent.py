@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from chronosdb.node.partition.delivering.endings import Held, Reason
 from chronosdb.node.partition.delivering.failures import Cause
-from chronosdb.node.partition.delivering.group import PARENT, Group, ignore
+from chronosdb.node.partition.delivering.group import PARENT, Group
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
@@ -20,6 +21,7 @@ from chronosdb.wire.errors import ChronosError
 
 #: Only the parent ends these leases, so they last for a century.
 _LEASE_MS: Final = 100 * 365 * 86_400_000
+_REASONS: Final = {"crashed": Reason.WORKER_LOST, "unstarted": Reason.UNSTARTED}
 
 
 def lease_to_parent(group: Group, runs: RunSet) -> None:
@@ -39,22 +41,10 @@ def outstanding(group: Group) -> list[Run]:
 
 def fail(group: Group, end: LoanEnd, cause: Cause) -> None:
     """Retry or dead-letter events that have failed. The record of that also ends their loans."""
-    failures = [
-        failure
-        for start, stop, attempt in _at_attempt(group, end)
-        for failure in group.queue.fail(
-            start,
-            stop,
-            PARENT,
-            attempt,
-            now_ms=group.host.clock.now_ms(),
-            unit=group.host.unit(),
-            delay_ms=end.delay_ms,
-            final=end.how == "rejected",
-            counts=end.how != "postponed",
-        )
-    ]
-    group.record_failures(failures, cause._replace(counts=end.how != "postponed"), ignore)
+    cause = cause._replace(counts=end.how != "postponed")
+    for start, stop, attempt in _at_attempt(group, end):
+        held = Held([(start, stop)], attempt, end.delay_ms, end.how == "rejected")
+        group.end_leases(Reason.NACKED, cause, held)
 
 
 def requeue(group: Group, ends: list[LoanEnd], outcome: Outcome) -> None:
@@ -72,18 +62,11 @@ def requeue(group: Group, ends: list[LoanEnd], outcome: Outcome) -> None:
 
 
 def _requeue(group: Group, ends: Iterable[LoanEnd]) -> None:
-    now_ms = group.host.clock.now_ms()
     for end in ends:
         for start, stop, attempt in _at_attempt(group, end):
-            if end.how == "crashed":
-                # No failure results, because no event is suspected when a group opens.
-                unit = group.host.unit()
-                group.queue.abort(start, stop, PARENT, attempt, now_ms=now_ms, unit=unit)
-            else:
-                counts = end.how != "unstarted"
-                group.queue.requeue(
-                    start, stop, PARENT, attempt, now_ms=now_ms, counts_attempt=counts
-                )
+            # No failure results from a crash, because no event is suspected when a group opens.
+            reason = _REASONS.get(end.how, Reason.INTERRUPTED)
+            group.end_leases(reason, Cause(""), Held([(start, stop)], attempt))
     group.settle_stopped()  # A group without members gets no turn.
     group.host.wake()
 

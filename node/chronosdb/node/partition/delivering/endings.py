@@ -1,0 +1,40 @@
+"""The reasons for which a lease ends without an ack; see `Group.end_leases`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+from chronosdb.node.partition.stored.records import Run
+
+
+class Reason(StrEnum):
+    """Why leases end."""
+
+    #: The node knows that the events have not started.
+    UNSTARTED = auto()
+    #: The member says so, and hands them back.
+    RETURNED = auto()
+    NACKED = auto()
+    #: The lease was neither settled nor renewed in time.
+    TIMED_OUT = auto()
+    #: The member has released a started event, or has left the group with it.
+    INTERRUPTED = auto()
+    #: An exception of the application has ended the subscription.
+    CRASHED = auto()
+    #: The connection has ended, and the member has not come back in time.
+    WORKER_LOST = auto()
+    #: A member has not reported the lease after a reconnect or a change of leader.
+    UNREPORTED = auto()
+
+
+class Held(NamedTuple):
+    """Some leases of one attempt."""
+
+    runs: Sequence[Run]
+    attempt: int
+    #: No event is delivered again sooner. None means at once, or after a nack's usual backoff.
+    delay_ms: int | None = None
+    #: For a nack: whether it skips the remaining attempts.
+    is_final: bool = False
