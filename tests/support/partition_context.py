@@ -4,6 +4,7 @@ from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
+from chronosdb.node.partition.delivering.repeat_log import RepeatLog
 from chronosdb.raft import FeatureLevel
 
 
@@ -14,4 +15,5 @@ def bare_context(_identity):
         created_ms=0,
         fork=Fork(),
         grace_rules=GraceRules(),
+        repeat_log=RepeatLog(),
     )

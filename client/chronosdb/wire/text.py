@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import codecs
 import unicodedata
+from collections.abc import Sequence
 from typing import Final
 
 from chronosdb.wire.errors import InvalidArgument
 
+#: The most events or members that one log line names.
+LISTED_MAX: Final = 100
 _QUOTED_CHARS: Final = 60
 #: Unicode categories: control characters, surrogates, and line and paragraph separators.
 _ESCAPED_CATEGORIES: Final = frozenset({"Cc", "Cs", "Zl", "Zp"})
@@ -35,6 +38,11 @@ def quoted(value: object) -> str:
     text = value if isinstance(value, str) else repr(value)
     shown = printable(text[:_QUOTED_CHARS]) + ("…" if len(text) > _QUOTED_CHARS else "")
     return f'"{shown}"' if isinstance(value, str) else shown
+
+
+def listed(shown: Sequence[str], total: int) -> str:
+    """Join the first items of a list of `total` for a log line, and say how many are left out."""
+    return ", ".join(shown) + (f" and {total - len(shown)} more" if total > len(shown) else "")
 
 
 def decode_text(content: bytes) -> str:

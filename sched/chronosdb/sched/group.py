@@ -104,6 +104,7 @@ class GroupQueue:
         "_returned_end",
         "_unparked",
         "borrowed",
+        "on_next_attempt",
         "policy",
         "present",
         "suspects",
@@ -124,6 +125,8 @@ class GroupQueue:
         self.present: Collection[int] | None = None
         #: The members' leases on events of other queues, which count as theirs here too.
         self.borrowed: LeaseTable | None = None
+        #: Called with each ended lease whose events are queued under a new attempt number.
+        self.on_next_attempt: Callable[[Piece], None] | None = None
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
         #: Fresh and waiting events that are not delivered, because a consumer may still hold them
@@ -761,9 +764,15 @@ class GroupQueue:
 
     def _requeue_next_attempt(self, piece: Piece, now_ms: int) -> None:
         """Queue a released lease's events for immediate redelivery, without counting a failure."""
-        start, stop, lease = piece
+        lease = piece[2]
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
+        self._queue_retry(piece, retry)
+
+    def _queue_retry(self, piece: Piece, retry: Retry) -> None:
+        start, stop, _ = piece
         self._retries.put(start, retry, stop - start)
+        if self.on_next_attempt is not None:
+            self.on_next_attempt(piece)
 
     def _postponed(self, piece: Piece, due_ms: int) -> list[Failure]:
         """Queue a released lease's events for redelivery at `due_ms`, without counting a failure."""
@@ -791,7 +800,7 @@ class GroupQueue:
         if delay_ms is None:
             delay_ms = self.policy.delay_ms(failures, unit)
         retry = Retry(_next(lease.attempt), now_ms + delay_ms, failures)
-        self._retries.put(start, retry, stop - start)
+        self._queue_retry(piece, retry)
         return [Failure(at, lease.attempt, retry, lease.member) for at in range(start, stop)]
 
 

@@ -6,59 +6,26 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import ChronosError, LeaseLost, Overloaded, connect
+from chronosdb.client import ChronosError, LeaseLost, Overloaded
 from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing.network import AnyioStream
+from tests.node.groups.running_jobs import (
+    GRACE_S,
+    Line,
+    crash,
+    join,
+    publish,
+    received,
+    standalone,
+    start,
+)
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
-from tests.support.in_process import broker
 from tests.support.machines import connect_library
 
-GRACE_S = 5
 MODES = ("shared", "keyed", "fair", "ordered")
 GROUP = "/topics/t/groups/g"
-
-
-class Line:
-    """A client's way to a standalone node, which can be reset and blocked like a proxy."""
-
-    def __init__(self, node):
-        self._node = node
-        self._streams = []
-        self._open = trio.Event()
-        self._open.set()
-
-    async def _dial(self, host, port):
-        await self._open.wait()
-        self._streams.append(await self._node.network.dial(host, port))
-        return self._streams[-1]
-
-    @asynccontextmanager
-    async def consume(self, mode="shared"):
-        async with (
-            connect("127.0.0.1:9000", stream_factory=self._dial) as db,
-            db.consume("t", group="g", mode=mode) as events,
-        ):
-            yield events
-
-    async def reset(self):
-        await self._streams.pop().aclose()
-
-    def block(self):
-        self._open = trio.Event()
-
-    def unblock(self):
-        self._open.set()
-
-
-@asynccontextmanager
-async def standalone(clock, *names, **settings):
-    """Yield a node and a client. Topic "t" has the named events, whose keys are their initials."""
-    async with broker(clock, **settings) as node, node.library() as db:
-        await db.create_topic("t")
-        await publish(db, *names)
-        yield node, db
 
 
 @asynccontextmanager
@@ -89,35 +56,6 @@ async def changing_leader(clock, how):
         }
         yield db, changes[how]
         nodes.hosts.heal()
-
-
-async def crash(node):
-    await node.crash()
-    await node.start()
-
-
-async def publish(db, *names):
-    for name in names:
-        await db.publish("t", b"", message_id=name, key=name[0])
-
-
-async def start(events):
-    job = await events.receive(1)
-    job.keep_alive()
-    return job
-
-
-async def received(events, within_s):
-    names = []
-    with trio.move_on_after(within_s):
-        async for event in events:
-            names.append(event.message_id)
-            event.ack_nowait()
-    return names
-
-
-def join(db, mode="shared", **options):
-    return db.consume("t", group="g", mode=mode, **options)
 
 
 @pytest.mark.long

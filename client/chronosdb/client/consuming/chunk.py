@@ -31,6 +31,7 @@ class Chunk:
     """The events of one Deliver message, each marked as unacked, acked or nacked, or timed out."""
 
     __slots__ = (
+        "__weakref__",
         "aborted",
         "account",
         "alone_s",

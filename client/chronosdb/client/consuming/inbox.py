@@ -17,6 +17,7 @@ from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock, Offers
 from chronosdb.client.consuming.leases import Leases
+from chronosdb.client.consuming.losses import Losses
 from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.consuming.starts import Starts
@@ -82,6 +83,7 @@ class Inbox:
     #: The chunks with movable events that have moved, which the application may not know yet.
     _moved: set[Chunk] = field(default_factory=set)
     refusals: Refusals = field(default_factory=Refusals)
+    losses: Losses = field(default_factory=Losses)
     #: Fires when the stop of some events has been requested.
     stop_requested: Signal = field(default_factory=Signal)
     #: Called when credits became free without an action of the application, to grant them
@@ -194,13 +196,16 @@ class Inbox:
         chunk.attachment = attachment
         self.leases.orphans.add(chunk)
         kept = dict(self.leases.remaining(chunk, attachment.connection.received_s))
-        lost = sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
-        self._free(chunk, lost)
+        lost = [index for index in chunk.held() if index not in kept]
+        self.losses.add("lease_lost", chunk, lost)
+        self._free(chunk, sum(chunk.lose(index, index + 1) for index in lost))
         return kept
 
     def release(self, chunk: Chunk, indices: Iterable[int], cause: m.ReleaseCause) -> None:
         """Return events that the application took to the group, unless they are no longer open."""
         unsettled = [index for index in indices if chunk.marks[index] == OPEN]
+        if cause != "unstarted":
+            self.losses.add(cause, chunk, unsettled)
         chunk.release(unsettled, cause)
         self.settle([Slice(chunk, *run) for run in runs_of(unsettled)])
 
@@ -426,6 +431,7 @@ class Inbox:
         for chunk in [one for one in self._chunks if self.leases.buffer_expired(one, now_s)]:
             self._truncate(chunk, chunk.handed)
         for chunk in self.leases.expired(now_s):
+            self.losses.add("lease_lost", chunk, chunk.held())
             if self.waiting or self._isolated is not None:
                 self._free(chunk, chunk.lose(0, chunk.handed))
 

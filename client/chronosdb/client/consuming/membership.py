@@ -115,6 +115,7 @@ class Membership:
                     tasks.start_soon(self._inbox.end_isolations)
                     tasks.start_soon(self.acks.run)
                     tasks.start_soon(self._inbox.refusals.run)
+                    tasks.start_soon(self._inbox.losses.run, self._options)
                     await self._keep_subscriptions(tasks)
         finally:
             self._end(client_closed())
@@ -382,6 +383,9 @@ class Membership:
             # A failed renewal is retried at the next check.
             if isinstance(response, m.Done):
                 self._inbox.leases.renewed(renewal, anyio.current_time())
+            elif renewal.started and len(runs) <= MAX_RUNS:
+                for chunk, indices in renewal.indices.items():
+                    self._inbox.losses.check(renewal.attachment, chunk, indices, response)
 
         attachment = self.require_live(renewal.attachment)
         extend_ms = min(round(renewal.lease_s * 1000), MAX_EXTEND_MS)
@@ -453,6 +457,9 @@ class Membership:
         self, failure: ChronosError | None, cause: m.ReleaseCause = "interrupted"
     ) -> list[ResponseFuture | None]:
         """Unsubscribe from every node, and return the futures of the nodes' responses."""
+        for chunk in self._inbox.leases:
+            self._inbox.losses.add(cause, chunk, chunk.held())
+        self._inbox.losses.flush(self._options)
         self._inbox.end(failure)
         replies = [subscription.leave(cause) for subscription in self._subscriptions.values()]
         self._subscriptions.clear()

@@ -11,7 +11,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import pairwise
+from functools import partial
+from itertools import islice, pairwise
 
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.background_acks import BackgroundAcks
@@ -20,6 +21,7 @@ from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.runs import merged
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_EXTEND_MS
+from chronosdb.wire.text import LISTED_MAX
 
 
 class Resumer:
@@ -75,6 +77,21 @@ class Resumer:
         for part in _of_source(self.acking.values(), source):
             finished += part.runs()
         attachment.report_leases(request, _rows(leases), merged(finished))
+        self._check_leases(attachment, source)
+
+    def _check_leases(self, attachment: Attachment, source: Source) -> None:
+        """Find out which of the first running jobs were reported too late, in order to name them.
+
+        A report has no response, and a worker's next renewal can be minutes away.
+        """
+        leases = self._inbox.leases
+        now_s = attachment.connection.received_s
+        moved = (one for one in leases if one.source == source and one.attachment is attachment)
+        jobs = ((one, i) for one in moved for i in leases.running(one, now_s))
+        for chunk, index in islice(jobs, LISTED_MAX):
+            runs = Slice(chunk, index, index + 1).runs()
+            reply = attachment.extend(source, runs, chunk.attempts[index], 0, started=True)
+            reply.then(partial(self._inbox.losses.check, attachment, chunk, [index]))
 
     def receive(self, message: m.Deliver, attachment: Attachment) -> None:
         """Add a delivery to the buffer, except for the events that must not start.

@@ -1,4 +1,4 @@
-"""The client's logger, which is silent until the application configures logging."""
+"""The client's loggers. The first is silent until the application configures logging."""
 
 from __future__ import annotations
 
@@ -7,3 +7,5 @@ from typing import Final
 
 log: Final = logging.getLogger("chronosdb.client")
 log.addHandler(logging.NullHandler())
+#: This logger has no NullHandler, so that failures reach stderr even if logging is not configured.
+worker_log: Final = logging.getLogger("chronosdb.worker")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
@@ -18,15 +17,13 @@ from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.contexts import run_in
 from chronosdb.client.runtime.errors import leaf_exceptions
+from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.worker.endings import ACTIONS, CUT_SHORT, RAISED, RETURNED, UNFINISHED
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.wire.errors import ChronosError
-
-#: This logger has no NullHandler, so that failures reach stderr even if logging is not configured.
-log: Final = logging.getLogger("chronosdb.worker")
 
 #: How often `Consumer._keep_lease` renews the lease of a call that runs on after its timeout.
 _RENEWAL_S: Final = 10.0

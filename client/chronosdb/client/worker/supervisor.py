@@ -17,11 +17,12 @@ from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.joining import join_group
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
 from chronosdb.client.worker.asyncio_slot import AsyncioSlot, SlotTask
-from chronosdb.client.worker.consumer import Consumer, WorkerStuck, log
+from chronosdb.client.worker.consumer import Consumer, WorkerStuck
 from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake

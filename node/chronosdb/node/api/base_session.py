@@ -115,6 +115,11 @@ class BaseSession:
         owns = any(one.mode == "ordered" and one.partitions for one in members)
         return owns and not any(map(self._backend.consumers.count_leases, members))
 
+    def note_timeout(self) -> None:
+        """Record that the node closes the connection, because the client no longer answers."""
+        for member in self._subscriptions.values():
+            member.has_timed_out = True
+
     def note_lost_relay(self) -> None:
         """Record that the connection has ended with the node that relayed it."""
         for member in self._subscriptions.values():

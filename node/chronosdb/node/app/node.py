@@ -83,6 +83,7 @@ from chronosdb.node.monitoring.metric import Metric, budget_metrics
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeDetails, Stats
 from chronosdb.node.monitoring.timeline import Timelines
+from chronosdb.node.partition.delivering.repeat_log import RepeatLog
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -381,11 +382,14 @@ class Node:
         enforcer = ControlEnforcer(
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
         )
-        opener.context = partial(partition_context, mode.metadata, backend.consumers.grace_rules)
+        repeats = RepeatLog()
+        opener.context = partial(
+            partition_context, mode.metadata, backend.consumers.grace_rules, repeats
+        )
         clock.on_step.append(broker.review_times)
         loans = LoanCollector(broker, backend.consumers)
         _install_hooks(backend, settings, enforcer, loans, server)
-        parts = retention, settings, enforcer, backend.kafka_transactions, loans
+        parts = retention, settings, enforcer, backend.kafka_transactions, loans, repeats
         return [part.run for part in parts]
 
     async def _listen(self) -> Listeners:

@@ -15,11 +15,12 @@ from chronosdb.node.partition.delivering.members import LeaseReport, Member, Nee
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
-from chronosdb.node.partition.views.roster import LEGACY, entry_of
+from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import Run, RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS, WORKER_BUFFER
+from chronosdb.wire.member_tags import entry_of
 from chronosdb.wire.messages import (
     AskLeases,
     Closing,
@@ -242,6 +243,10 @@ class Subscription(Member):
             group.requeue_unstarted(self, [run], attempt)
         if self.slots is not None:
             self.slots.slow_down(sum(stop - start for _, (start, stop), _ in leases))
+
+    @override
+    def unannounced(self, partition: int) -> RunSet:
+        return RunSet(() if self._unstarted is None else self._unstarted.runs(partition))
 
     def _groups(self) -> dict[int, Group]:
         groups = {

@@ -79,3 +79,8 @@ class Unstarted:
                 continue
             for run, attempt in frame.runs(self.announced):
                 yield group, run, attempt
+
+    def runs(self, partition: int) -> list[Run]:
+        """Return the ranges of one partition's unannounced events."""
+        frames = (frame for frame in self._frames if frame.partition == partition)
+        return [run for one in frames for run, _ in one.runs(self.announced)]

@@ -30,6 +30,7 @@ from chronosdb.node.monitoring.group_lag import group_metrics
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading, Traffic, combined, read_topics
+from chronosdb.node.partition.delivering.endings import REPEATING
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.histogram import Histogram
@@ -77,6 +78,11 @@ _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
         "deliveries_retried",
         "Deliveries that failed (nack, ack timeout) and are tried again.",
         lambda r: r.counters.retried,
+    ),
+    (
+        "members_missing",
+        "Members that did not report their running jobs to a new leader, once per partition.",
+        lambda r: r.counters.missing_members,
     ),
     (
         "events_carried",
@@ -246,6 +252,7 @@ def _topic_families(readings: Sequence[Reading]) -> Iterator[MetricFamily]:
         yield gauge
     yield _refused(readings)
     yield _settled(readings)
+    yield _repeated(readings)
     yield _lateness(readings)
 
 
@@ -272,6 +279,18 @@ def _settled(readings: Sequence[Reading]) -> MetricFamily:
         for reason in SettleReason:
             count = reading.counters.settled[reason]
             family.add_metric([reading.topic, reason.name.lower()], count)
+    return family
+
+
+def _repeated(readings: Sequence[Reading]) -> MetricFamily:
+    family = CounterMetricFamily(
+        "chronosdb_deliveries_repeated",
+        "Started jobs that will run again, by reason.",
+        labels=["topic", "reason"],
+    )
+    for reading in readings:
+        for reason in REPEATING:
+            family.add_metric([reading.topic, reason.value], reading.counters.repeated[reason])
     return family
 
 

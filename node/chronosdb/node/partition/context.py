@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
+from chronosdb.node.partition.delivering.repeat_log import RepeatLog
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,3 +28,5 @@ class PartitionContext:
     grace_rules: GraceRules
     #: The splits that the topic has been through.
     ancestry: Ancestry
+    #: The node's log of the jobs that will run again.
+    repeat_log: RepeatLog

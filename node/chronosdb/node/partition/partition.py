@@ -22,6 +22,7 @@ from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.delivering.group import ignore
+from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.maintenance import maintenance
@@ -172,6 +173,7 @@ class Partition:
             record_bytes=max_batch_bytes,
             fork=context.fork,
             grace_rules=context.grace_rules,
+            repeats=Repeats(identity, self.events, counters, context.repeat_log, may_send),
             may_send=may_send,
         )
         self.withdrawals = Withdrawals(env.clock, state, self._committer, self.deliveries)

@@ -134,12 +134,13 @@ class LoanCollector:
         released = []
         for one in answer.ends:
             end = LoanEnd(one.start, one.stop, one.attempt, one.how, one.delay_ms)
+            cause = Cause(one.reason, one.error, worker=one.worker)
             if one.how == "acked":
                 acked.append((one.start, one.stop))
             elif one.how not in _FAILURES:
-                released.append(end)
+                released.append((end, cause))
             elif _is_open(lender, group):
-                lent.fail(group, end, Cause(one.reason, one.error, worker=one.worker))
+                lent.fail(group, end, cause)
         if acked and _is_open(lender, group):
             await await_callback(partial(group.ack_moved, acked, group.generation))
         if released and _is_open(lender, group):
@@ -264,7 +265,7 @@ def _ends(loans: Loans, asked: RunSet) -> Iterator[LoanEnd]:
 
 
 def _explained(end: LoanEnd, causes: dict[int, Cause]) -> EndedLoan:
-    if end.how not in _FAILURES:
+    if end.how not in _FAILURES and end.start not in causes:
         return EndedLoan(*end)
     cause = causes.get(end.start, _UNKNOWN)
     return EndedLoan(*end, cause.reason, cause.error, cause.worker)

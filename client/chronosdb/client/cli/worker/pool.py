@@ -30,7 +30,7 @@ from chronosdb.client.cli.worker.process import (
     WorkerProcess,
     configure_logging,
 )
-from chronosdb.client.worker.consumer import log
+from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.worker.signals import on_signals
 from chronosdb.wire.text import printable
 

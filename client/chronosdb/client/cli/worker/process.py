@@ -23,8 +23,8 @@ from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.log_queue import print_error, stderr_handler
-from chronosdb.client.worker.consumer import log
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.wire.text import printable
 from chronosdb.wire.times import format_time

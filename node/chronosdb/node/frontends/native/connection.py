@@ -144,6 +144,7 @@ class Connection:
                         nursery.start_soon(self._watch_idle, reading)
                         await self._read()
                     if reading.cancelled_caught:
+                        self._requests.session.note_timeout()
                         self.close(_TIMED_OUT)
                     self._outbox.close()
                     self._scope.deadline = trio.current_time() + _CLOSE_TIMEOUT_S

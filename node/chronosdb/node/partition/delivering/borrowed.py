@@ -44,7 +44,7 @@ class Borrowed:
         #: The events that are leased, or whose workers may still report them.
         self.positions = saved.loans.borrowed.copy()
         self.table = queue.borrowed = LeaseTable()
-        #: Why events have failed. An erasure would not find these texts in this log.
+        #: Why leases have ended. An erasure would not find these texts in this log.
         self.causes: dict[int, Cause] = {}
         #: The ends that wait to be logged, and the callbacks that wait for that.
         self._unlogged: list[tuple[LoanEnd, Outcome | None]] = []
@@ -181,6 +181,8 @@ class Borrowed:
     def _end_lease(self, piece: Piece, how: LoanEnding) -> None:
         start, stop, lease = piece
         self._end(LoanEnd(start, stop, lease.attempt, how))
+        if how in {"crashed", "interrupted"} and self._queue.on_next_attempt is not None:
+            self._queue.on_next_attempt(piece)
 
     def _end(self, end: LoanEnd, outcome: Outcome | None = None) -> None:
         self.positions.remove(end.start, end.stop)

@@ -31,6 +31,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
@@ -108,6 +109,7 @@ class Dispatcher:
         record_bytes: int,
         fork: Fork,
         grace_rules: GraceRules,
+        repeats: Repeats,
         may_send: Callable[[], bool],
     ) -> None:
         self._env = env
@@ -152,7 +154,7 @@ class Dispatcher:
         self.pass_on: PassOn | None = None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
-        self._host = self._new_host(on_dead_letters, record_bytes)
+        self._host = self._new_host(on_dead_letters, record_bytes, repeats)
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
@@ -194,6 +196,7 @@ class Dispatcher:
         """Stop delivering. Members report their leases to the next leader."""
         self._stopping = True
         self.sender.expirer.close()
+        self._host.repeats.close()
         for group in self._groups.values():
             group.close(moves=True)
 
@@ -332,6 +335,7 @@ class Dispatcher:
         """
         old = self._groups.pop(name, None)
         if old is not None:
+            old.report_reset(self._state.groups[name].cursor.low)
             old.empty_buffers()
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
@@ -540,6 +544,7 @@ class Dispatcher:
         self._correct_retries(now.wall_ms)
         if self._was_suspended:
             self._was_suspended = False
+            self._host.repeats.flush()
             for resumed in self._active.values():
                 resumed.queue.allow_renewals(now.monotonic_ms, self.grace_rules.grace_ms)
         try:
@@ -592,7 +597,10 @@ class Dispatcher:
             group.wait_for_members()
 
     def _new_host(
-        self, on_dead_letters: Callable[[Sequence[DeadLetter]], None], record_bytes: int
+        self,
+        on_dead_letters: Callable[[Sequence[DeadLetter]], None],
+        record_bytes: int,
+        repeats: Repeats,
     ) -> Host:
         return Host(
             self._partition,
@@ -607,6 +615,7 @@ class Dispatcher:
             agenda=self._agenda,
             epoch=lambda: self._state.epoch,
             record_bytes=record_bytes,
+            repeats=repeats,
         )
 
     def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import StrEnum, auto
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from chronosdb.node.partition.stored.records import Run
 
 
 class Reason(StrEnum):
-    """Why leases end."""
+    """Why leases end. Metrics and log lines show the values in `REPEATING`."""
 
     #: The node knows that the events have not started.
     UNSTARTED = auto()
@@ -27,6 +27,14 @@ class Reason(StrEnum):
     WORKER_LOST = auto()
     #: A member has not reported the lease after a reconnect or a change of leader.
     UNREPORTED = auto()
+    #: The node has closed the connection of a member that no longer answered.
+    SILENT = auto()
+    EVICTED = auto()
+    RESET = auto()
+
+
+#: The reasons for which a started job can run again.
+REPEATING: Final = tuple(one for one in Reason if one not in {Reason.UNSTARTED, Reason.RETURNED})
 
 
 class Held(NamedTuple):

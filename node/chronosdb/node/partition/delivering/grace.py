@@ -163,6 +163,8 @@ class Grace:
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.generation != self._group.generation:
             self._until_ms = self._led_ms  # The log has forked since, so no lease can be resumed.
+        if self._had_legacy and self._queue.lag(end):
+            self._host.repeats.missing(self._group.name, [LEGACY], ())
         if self._awaited:
             self._is_withholding = True
             self._queue.withhold(maybe_leased(roster, end), now.wall_ms + _SKEW_MS)
@@ -305,7 +307,7 @@ class Grace:
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
             self._host.agenda.after(wait_ms, self._check_deadlines)
         else:
-            self._release(member, Reason.INTERRUPTED if orderly else Reason.WORKER_LOST)
+            self._release(member, Reason.INTERRUPTED if orderly else member.loss)
 
     def _reconnect_ms(self) -> int:
         """Return how long a member's leases outlast its connection."""
@@ -454,11 +456,24 @@ class Grace:
         for member in stalled:
             member.requeue_unannounced()  # It may have fallen silent while the log was sealed.
         overdue_entries = self._awaited - {member.entry for member in stalled}
+        if overdue_entries:
+            self._report_missing(overdue_entries)
         self._awaited -= overdue_entries
         for entry in sorted(overdue_entries):
             self._remove_if_unused(entry)
         if self._awaited:
             self._until_ms = now_ms + _STALL_CHECK_MS
+
+    def _report_missing(self, entries: set[int]) -> None:
+        """Name the members that have not reported, if they may have been running any job (I41)."""
+        group = self._group
+        if not (self._may_be_held() or (group.borrowed and group.borrowed.is_unreported)):
+            return
+        repeats = self._host.repeats
+        repeats.missing(group.name, entries, self._members.values())
+        if self._is_exact and entries == self._awaited:  # After a crash, no log names their events.
+            runs = self._queue.visible.exact(list(iter(self._queue.withheld)))
+            repeats.of_worker(group.name, Reason.UNREPORTED, None, runs)
 
     def _check_deadlines(self) -> None:
         """End the absences and the grace period whose time is up, and schedule the next check."""
@@ -469,7 +484,7 @@ class Grace:
         entries = list(islice(overdue, _RELEASES_PER_CALL))
         for entry in entries:
             for connection in self._absent.pop(entry).connections:
-                self._release(connection, Reason.WORKER_LOST)
+                self._release(connection, connection.loss)
         if len(entries) == _RELEASES_PER_CALL:
             self._host.agenda.soon(self._check_deadlines)
             return

@@ -7,6 +7,7 @@ that field `since_ms`. A request with an outdated generation has no effect.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -45,6 +46,7 @@ from chronosdb.sched import (
     RetryRows,
     Stage,
 )
+from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
@@ -144,6 +146,8 @@ class Group:
     grace_rules: GraceRules
     led_ms: int
     _grace: Grace | None = None
+    #: By id: the departed members whose leases the queue ends in steps, and why. None if there are none.
+    _departing: dict[int, tuple[Member, Reason]] | None = None
     #: Its place among the pool's partitions, and the place that it had before its last delivery.
     _turn: int = 0
     _former_turn: int = 0
@@ -485,23 +489,67 @@ class Group:
         default, all of that member's leases end, or without one, all that are overdue. Return
         whether any delivery has failed. If so, `outcome` is called once that is recorded.
         """
-        now = self.host.clock.instant()
-        member = cause.member
-        failures: list[Failure] = []
-        if held is not None:
-            for run in held.runs:
-                failures += self._end_run(reason, cause, held, run, now.wall_ms)
-        elif member is None:
-            failures = self.queue.expire(now, self.host.unit(), self.grace.is_lost)
-            if self.borrowed:
-                self.borrowed.expire(self.pool.members, self.grace.is_lost)
-        elif reason in _COUNTS_ATTEMPT or not member.cooperative:
-            self.leases.release(member.id, now.wall_ms)
-        else:
-            failures = self.leases.crash(member.id, now.wall_ms, self.host.unit())
+        repeated: list[Piece] = []
+        self.queue.on_next_attempt = repeated.append
+        try:
+            failures = self._end(reason, cause, held)
+        finally:
+            self.queue.on_next_attempt = None
+        self._report(repeated, reason, cause)
+        if departing := self._departing:
+            left = {key: one for key, one in departing.items() if self.queue.in_flight(key)}
+            self._departing = left or None
         if failures:
             self._record_failures(failures, cause, outcome)
         return bool(failures)
+
+    def report_reset(self, position: int) -> None:
+        """Report the running jobs that a reset to `position` repeats. It discards this queue."""
+        running = self.queue.leases(position, self.host.committer.end_position)
+        self._report(running, Reason.RESET, Cause(""))
+
+    def _report(self, ended: Sequence[Piece], reason: Reason, cause: Cause) -> None:
+        """Report that the events of ended leases will run again, unless they are to stop (I41)."""
+        stopping = NO_RUNS if self.stops is None else self.stops.positions
+        by_member = defaultdict[int, list[Piece]](list)
+        for start, stop, lease in ended:
+            member, why = self._holder(lease.member, reason, cause)
+            if start in self.queue.visible:
+                by_member[lease.member] += ((*run, lease) for run in stopping.gaps(start, stop))
+            elif self.borrowed is not None:  # The partition that has the event reports it.
+                worker = member.holder(self.host.partition, start) if member else None
+                self.borrowed.causes |= dict.fromkeys(range(start, stop), Cause(why, worker=worker))
+        for member_id, own in by_member.items():
+            member, why = self._holder(member_id, reason, cause)
+            if member is None:
+                self.host.repeats.of_worker(self.name, why, cause.worker, (one[:2] for one in own))
+            else:
+                self.host.repeats.of_member(self.name, why, member, own)
+
+    def _holder(self, member_id: int, reason: Reason, cause: Cause) -> tuple[Member | None, Reason]:
+        """Return the member that had a started event, and the reason that applies to that member."""
+        if self._departing and member_id in self._departing:
+            return self._departing[member_id]
+        member = cause.member or self.grace.member(member_id)
+        if member is not None and self.grace.is_lost(member_id):
+            return member, member.loss
+        return member, Reason.INTERRUPTED if reason is Reason.RETURNED else reason
+
+    def _end(self, reason: Reason, cause: Cause, held: Held | None) -> list[Failure]:
+        """End the leases that `end_leases` was given, and return the failed deliveries."""
+        now = self.host.clock.instant()
+        if held is not None:
+            by_run = (self._end_run(reason, cause, held, run, now.wall_ms) for run in held.runs)
+            return [failure for failures in by_run for failure in failures]
+        if (member := cause.member) is None:
+            if self.borrowed:
+                self.borrowed.expire(self.pool.members, self.grace.is_lost)
+            return self.queue.expire(now, self.host.unit(), self.grace.is_lost)
+        self._departing = (self._departing or {}) | {member.id: (member, reason)}
+        if reason in _COUNTS_ATTEMPT or not member.cooperative:
+            self.leases.release(member.id, now.wall_ms)
+            return []
+        return self.leases.crash(member.id, now.wall_ms, self.host.unit())
 
     def _end_run(
         self, reason: Reason, cause: Cause, held: Held, run: Run, now_ms: int

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.failures import FailureWriter
+from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.runtime.agenda import Agenda
@@ -35,3 +36,4 @@ class Host(NamedTuple):
     epoch: Callable[[], int]
     #: The size limit of a record.
     record_bytes: int
+    repeats: Repeats

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from chronosdb.node.partition.delivering.endings import Held, Reason
-from chronosdb.node.partition.delivering.failures import Cause
+from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
 from chronosdb.node.partition.delivering.group import PARENT, Group
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
@@ -21,7 +21,10 @@ from chronosdb.wire.errors import ChronosError
 
 #: Only the parent ends these leases, so they last for a century.
 _LEASE_MS: Final = 100 * 365 * 86_400_000
-_REASONS: Final = {"crashed": Reason.WORKER_LOST, "unstarted": Reason.UNSTARTED}
+_REASONS: Final = {
+    "crashed": (Reason.WORKER_LOST, Reason.SILENT, Reason.EVICTED, Reason.CRASHED),
+    "unstarted": (Reason.UNSTARTED,),
+}
 
 
 def lease_to_parent(group: Group, runs: RunSet) -> None:
@@ -42,12 +45,13 @@ def outstanding(group: Group) -> list[Run]:
 def fail(group: Group, end: LoanEnd, cause: Cause) -> None:
     """Retry or dead-letter events that have failed. The record of that also ends their loans."""
     cause = cause._replace(counts=end.how != "postponed")
+    reason = Reason.TIMED_OUT if cause.reason == TIMED_OUT.reason else Reason.NACKED
     for start, stop, attempt in _at_attempt(group, end):
         held = Held([(start, stop)], attempt, end.delay_ms, end.how == "rejected")
-        group.end_leases(Reason.NACKED, cause, held)
+        group.end_leases(reason, cause, held)
 
 
-def requeue(group: Group, ends: list[LoanEnd], outcome: Outcome) -> None:
+def requeue(group: Group, ends: list[tuple[LoanEnd, Cause]], outcome: Outcome) -> None:
     """Deliver events again that have not failed.
 
     The record comes first, because the next leader must not take new leases for the parent's.
@@ -58,17 +62,23 @@ def requeue(group: Group, ends: list[LoanEnd], outcome: Outcome) -> None:
             _requeue(group, ends)
         outcome(error)
 
-    group.host.committer.submit(proposals.loans(group.saved, LoanChange(group.name, ends), written))
+    change = LoanChange(group.name, [end for end, _ in ends])
+    group.host.committer.submit(proposals.loans(group.saved, change, written))
 
 
-def _requeue(group: Group, ends: Iterable[LoanEnd]) -> None:
-    for end in ends:
+def _requeue(group: Group, ends: Iterable[tuple[LoanEnd, Cause]]) -> None:
+    for end, cause in ends:
         for start, stop, attempt in _at_attempt(group, end):
             # No failure results from a crash, because no event is suspected when a group opens.
-            reason = _REASONS.get(end.how, Reason.INTERRUPTED)
-            group.end_leases(reason, Cause(""), Held([(start, stop)], attempt))
+            group.end_leases(_reason(end, cause), cause, Held([(start, stop)], attempt))
     group.settle_stopped()  # A group without members gets no turn.
     group.host.wake()
+
+
+def _reason(end: LoanEnd, cause: Cause) -> Reason:
+    """Return the reason that the parent gives, if it fits the logged end, or else the usual one."""
+    fitting = _REASONS.get(end.how, (Reason.INTERRUPTED, Reason.UNREPORTED))
+    return next((reason for reason in fitting if reason == cause.reason), fitting[0])
 
 
 def _at_attempt(group: Group, end: LoanEnd) -> list[tuple[int, int, int]]:

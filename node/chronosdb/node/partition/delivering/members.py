@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
@@ -70,6 +71,8 @@ class Member(Protocol):
     has_windows: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
+    #: Whether the node has closed its connection, because it no longer answered.
+    has_timed_out: bool = False
     #: Whether its connection has ended with the node that relayed it, so that it is probably alive.
     has_lost_relay: bool = False
     #: The number of events that it has been sent.
@@ -146,6 +149,17 @@ class Member(Protocol):
 
     def requeue_unannounced(self) -> None:
         """If the member is silent, requeue the events that it has not announced to start."""
+
+    def unannounced(self, partition: int) -> RunSet:  # noqa: ARG002
+        """Return a partition's events whose starts the member would have announced, and has not."""
+        return RunSet()
+
+    @property
+    def loss(self) -> Reason:
+        """Why its leases end if it has not unsubscribed, and does not come back."""
+        if self.is_evicted:
+            return Reason.EVICTED
+        return Reason.SILENT if self.has_timed_out else Reason.WORKER_LOST
 
     def has_started(self, sent: int) -> bool:  # noqa: ARG002
         """Tell whether the member is known to have started the first `sent` events that it got."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from typing import Final
 
 from chronosdb.node.partition.stored.records import Handover, RosterChange
@@ -43,12 +42,6 @@ class Roster:
     def snapshot(self, group: str) -> RosterChange:
         """Return the change that turns an empty roster into this one."""
         return RosterChange(group, pack_entries(self.entries), b"", self.handover, self.generation)
-
-
-def entry_of(member: str) -> int:
-    """Return the entry of a member that can resume its leases."""
-    digest = blake2b(member.encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "little", signed=True)
 
 
 def pack_entries(entries: Iterable[int]) -> bytes:

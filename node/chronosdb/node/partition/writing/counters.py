@@ -123,6 +123,10 @@ class Counters:
     fetched_bytes: int = 0
     #: Deliveries that failed and are tried again.
     retried: int = 0
+    #: Started jobs that will run again, by reason.
+    repeated: Counter[str] = field(default_factory=Counter)
+    #: Members that did not report their leases to a new leader, once per partition.
+    missing_members: int = 0
     #: Failures that used an attempt, the last one included. Needs feature level 2.
     failed: int = 0
     #: Events carried forward by retention.
