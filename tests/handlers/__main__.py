@@ -24,6 +24,7 @@ from tests.handlers.generator import KINDS, generate
 from tests.handlers.known import known_as
 from tests.handlers.programs import Job
 from tests.handlers.rules import STARTS, shares, too_lenient
+from tests.handlers.rules.repeats import REPEATS
 from tests.handlers.running import shrink, trial
 
 
@@ -79,6 +80,10 @@ def _lines(history):
         place = f"{call.life.group.name}/{history.lives.index(call.life)}"
         failed = ", failed" * call.has_failed
         rows.append((call.start_s, call.end_s, f"    {call.job.name} on {place}{failed}"))
+    rows += [
+        (one.at_s, one.at_s, f"logged {one.name} in {one.group}: {sorted(one.ids)}")
+        for one in history.reasons
+    ]
     return [f"{begin_s:8.3f} to {end_s:8.3f}: {text}" for begin_s, end_s, text in sorted(rows)]
 
 
@@ -98,6 +103,10 @@ def _report_judged(by_kind):
             f"judged of the {sum(one[STARTS] for one in counts):,} starts in {kind}: {parts}"
         )
     del total[STARTS]
+    reasons = sorted(name for name in total if name.startswith(REPEATS))
+    click.echo(
+        REPEATS + ", ".join(f"{one.removeprefix(REPEATS)} {total.pop(one):,}" for one in reasons)
+    )
     click.echo("cases judged: " + ", ".join(f"{name} {n:,}" for name, n in sorted(total.items())))
     # In the other kinds, leaders change for most of the time.
     lenient = too_lenient([*by_kind.get("node", ()), *by_kind.get("busy", ())])
@@ -132,7 +141,7 @@ def _names(_context, _parameter, words):
 def main(names, jobs, needs_pairs, strict, shows, shrinks):  # noqa: PLR0917
     """Run one program for each seed, and print the rules that it breaks.
 
-    KIND is `busy`, `node`, `cluster` or `crowd` for virtual time, `real` for real processes, or `twin`
+    KIND is `busy`, `node`, `cluster`, `crowd` or `outage` for virtual time, `real` for real processes, or `twin`
     for Celery beside Redis. SEEDS are numbers and ranges, as in `cluster:1..50,77`.
     """
     # Many container images set this. Each process of a program would then compile the sources.

@@ -323,6 +323,22 @@ class BatchProcess(InProcess):
             self._events.close()
 
 
+class LoopProcess(InProcess):
+    """Works on one event at a time in `with event:`. Its leases last only an ack timeout."""
+
+    async def consume(self):
+        group = self.life.group
+        options = {"group": group.name, "mode": group.mode, "max_runtime": self.life.plan.timeout_s}
+        async with (
+            self.connections.connect() as db,
+            db.consume(self._world.program.topic, **options) as events,
+        ):
+            self._join()
+            async for event in events:
+                async with event:
+                    await self._work(*self._begin(event.payload))
+
+
 class PrefetchProcess(InProcess):
     """Reserves several events for each slot before it starts them, as Celery's worker does.
 
@@ -333,6 +349,7 @@ class PrefetchProcess(InProcess):
         group = self.life.group
         plan = self.life.plan
         options = {"group": group.name, "mode": group.mode, "slots": plan.concurrency}
+        options["max_runtime"] = plan.timeout_s
         reserve, reserved = trio.open_memory_channel(3 * plan.concurrency)
         async with (
             self.connections.connect() as db,
@@ -473,6 +490,7 @@ IN_PROCESS = {
     "async": WorkerProcess,
     "def": WorkerProcess,
     "batches": BatchProcess,
+    "loop": LoopProcess,
     "prefetch": PrefetchProcess,
     "pull": PullProcess,
     "webhook": WebhookProcess,

@@ -5,13 +5,14 @@ from __future__ import annotations
 from random import Random
 
 from tests.handlers.busy import generate_busy
+from tests.handlers.outage import generate_outage
 from tests.handlers.programs import TIMER_S, WORKERS, Consumer, Group, Job, Program
 from tests.handlers.steps import STEPS
 from tests.handlers.steps.growing import SPLIT_PHASES
 
 #: In virtual time: busy workers, one node, several machines, and those with most steps at once.
-#: Then real processes, and Celery beside Redis.
-KINDS = ("busy", "node", "cluster", "crowd", "real", "twin")
+#: Then long jobs in one outage, real processes, and Celery beside Redis.
+KINDS = ("busy", "node", "cluster", "crowd", "outage", "real", "twin")
 #: The settings that Celery's manual recommends for long tasks.
 LONG_TASKS = {"acks_late": True, "prefetch": 1}
 CLUSTER_STEPS = frozenset(
@@ -77,6 +78,8 @@ _CROWDED = (
 def generate(kind, seed):
     if kind == "busy":
         return generate_busy(seed)
+    if kind == "outage":
+        return generate_outage(seed)
     rng = Random(f"{kind} {seed}")
     program = Program([], seed=seed, is_real=kind in {"real", "twin"}, has_twin=kind == "twin")
     is_crowd = kind == "crowd"
@@ -85,6 +88,10 @@ def generate(kind, seed):
     program.groups = _groups(rng, program, kind)
     steps = _Steps(rng, program, kind)
     (steps.write_crowd if is_crowd else steps.write)()
+    if kind == "cluster" and seed % 2 == 0:  # To its peers, such a machine looks the same.
+        program.steps = [
+            ("cut_off", *one[1:]) if one[0] == "freeze" else one for one in program.steps
+        ]
     return program
 
 

@@ -8,6 +8,7 @@ from math import inf
 from typing import NamedTuple
 
 from tests.handlers.programs import Consumer, Group, Job
+from tests.support.reasons import Reason
 
 
 class Finding(NamedTuple):
@@ -125,6 +126,8 @@ class History:
     outages: list[list[float]] = field(default_factory=list)
     #: Each restore: when its backup began, and when the restore began and ended.
     restores: list[list[float]] = field(default_factory=list)
+    #: What nodes and workers have logged about repeats.
+    reasons: list[Reason] = field(default_factory=list)
     #: What went wrong in a way that needs no judging, such as a process that ended by itself.
     findings: list[Finding] = field(default_factory=list)
     end_s: float = inf

@@ -18,6 +18,7 @@ from tests.handlers.twin import compare
 from tests.handlers.world import World
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.trace import EndlessRun
+from tests.support import reasons
 from tests.support.seeded_trio import schedule_by
 
 
@@ -55,9 +56,10 @@ def run_virtual(program):
     gc.collect()
     gc.disable()
     schedule_by(program.seed)
+    logged = []
     try:
-        with watching_threads():
-            return trio.run(main, clock=clock)
+        with watching_threads(), reasons.collecting(logged.append, clock.current_time):
+            return replace(trio.run(main, clock=clock), reasons=logged)
     except* EndlessRun:
         raise RuntimeError(f"a livelock at {clock.current_time()} s") from None
     finally:
@@ -72,7 +74,10 @@ def run_real(program, folder, *stages):
         own = folder / stage_in.__name__
         own.mkdir()
         async with stage_in(program, own) as stage:
-            histories[stage_in] = await play(program, stage)
+            logged = []
+            with reasons.collecting(logged.append, trio.current_time):
+                histories[stage_in] = await play(program, stage)
+        histories[stage_in].reasons = [*logged, *reasons.in_files(own, stage.ms_at(0))]
 
     async def main():
         async with trio.open_nursery() as watching:

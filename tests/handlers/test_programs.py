@@ -42,6 +42,12 @@ def test_a_cluster_keeps_the_rules(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", soak_after(3, range(8)))
+def test_long_jobs_outlast_an_outage(seed):
+    assert new_faults(generate("outage", seed)) == []
+
+
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_history():
     first, second = (trial(generate("node", 9))[0] for _ in range(2))
     assert [(one.job, one.start_s) for one in first.calls] == [

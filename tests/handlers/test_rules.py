@@ -18,9 +18,10 @@ from tests.handlers import coverage, pairs, twin
 from tests.handlers.generator import KINDS, generate
 from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span
 from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
-from tests.handlers.rules import STARTS, judge, starts, too_lenient, topic, waiting
+from tests.handlers.rules import STARTS, judge, repeats, starts, too_lenient, topic, waiting
 from tests.handlers.steps import STEPS
 from tests.support.prometheus import needs_promtool
+from tests.support.reasons import parse
 
 A = Job("a.0", "a", 0.2)
 B = Job("a.1", "a", 0.2)
@@ -91,6 +92,7 @@ BAD = {
     "never_early": case([(replace(A, after_s=2), 1.9)]),
     "never_expired": case([(_LONG, 0), (replace(B, expires_s=5), 9)]),
     "no_needless_repeat": case([(A, 0), (A, 0.3)]),
+    "repeats_have_reasons": case([(A, 0), (A, 0.3)]),
     "transactions_commit_once": case([(A, 0)], **reading("receipts", Counter({"g a.0": 2}))),
     "cancels_hold": case([(A, 0.5)], changes=[Change("cancel", A, 0.1, 0.2, "already_fired")]),
     "stops_hold": stopped([(_LONG, 0), (_LONG, 4)], has_failed=True),
@@ -520,7 +522,7 @@ def test_a_stopped_webhook_holds_its_key_until_its_call_is_closed(next_s, is_bro
 
 
 def test_every_rule_has_a_bad_history():
-    rules = (*starts.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
+    rules = (*starts.RULES, *repeats.RULES, *waiting.RULES, *topic.RULES, *topic.TIMED_RULES)
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}
 
 
@@ -668,3 +670,33 @@ def test_a_split_takes_a_groups_concurrency_only_briefly(start_s, is_broken):
     fields = split(0.3, 1.2, draining=0.5, opening=1)
     program, history = case([(A, 0), (B, start_s)], limits={"concurrency": 2}, **fields)
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("at_s", "line", "is_broken"),
+    [
+        (1, "reason=worker_lost topic=t group=g count=1 ids='long.0'", False),
+        (1, "reason=worker_lost topic=t group=g count=2 ids='x' and 1 more", False),
+        (1, "reason=worker_lost topic=t group=g count=1 ids='x'", True),
+        (1, "reason=worker_lost topic=t group=other count=1 ids='long.0'", True),
+        (9, "reason=worker_lost topic=t group=g count=1 ids='long.0'", True),
+        (1, "reason=evicted topic=t group=g count=1 ids='long.0'", True),
+        (1, "reason=nacked topic=t group=g count=1 ids='long.0'", True),
+        (1, "reason=unreported topic=t group=g members=00", True),
+    ],
+)
+def test_the_repeat_of_a_killed_workers_job_needs_its_own_reason(at_s, line, is_broken):
+    reasons = [parse(at_s, f"jobs will run again: {line}")]
+    program, history = case([(_LONG, 0), (_LONG, 1, 1)], workers=2, reasons=reasons)
+    vars(history.lives[0]).update(left_s=0.5, was_killed=True)
+    vars(history.calls[0]).update(end_s=0.5, has_failed=True)
+    assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    "name", ["worker_lost", "interrupted", "timed_out", "unreported", "silent"]
+)
+def test_an_outage_justifies_no_reason_for_a_live_workers_job(name):
+    reasons = [parse(5, f"jobs will run again: reason={name} topic=t group=g count=1 ids='long.0'")]
+    history = case([(_LONG, 0), (_LONG, 5, 1)], workers=2, reasons=reasons, outages=[[0, 1, 2]])
+    assert "repeats_have_reasons" in broken(*history)

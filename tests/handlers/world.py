@@ -19,7 +19,7 @@ from tests.handlers.ending import end
 from tests.handlers.history import Finding, History, Reading, Span
 from tests.handlers.producers import Producers
 from tests.handlers.programs import Job, name_in
-from tests.handlers.steps import STEPS
+from tests.handlers.steps import ALL_STEPS
 from tests.handlers.steps.alerts import watch_alerts
 
 #: A call is repeated for this long. No combination of faults lasts longer.
@@ -120,7 +120,7 @@ class World:
 
     async def _perform(self, span):
         try:
-            await STEPS[span.name](self, span, *span.arguments)
+            await ALL_STEPS[span.name](self, span, *span.arguments)
         except Exception as error:  # noqa: BLE001 - the judge reports it
             self.report("steps_succeed", error, span.name)
         span.end_s = trio.current_time()

@@ -4,7 +4,7 @@ from collections import Counter
 from statistics import fmean
 
 from tests.handlers.history import Finding, Judged
-from tests.handlers.rules import starts, topic, waiting
+from tests.handlers.rules import repeats, starts, topic, waiting
 from tests.handlers.rules.conditions import Conditions, GroupView
 
 #: The rules that a busy machine can break, because they limit how long something takes.
@@ -26,7 +26,7 @@ def judge(program, history):
     for group in program.groups:
         view = GroupView(conditions, group)
         history.judged[STARTS] += len(view.by_job) * group.has_workers
-        for rule in (*starts.RULES, *waiting.RULES):
+        for rule in (*starts.RULES, *repeats.RULES, *waiting.RULES):
             findings += _apply(rule, view, f"{group.name}: ", *view.tags)
     return findings
 

@@ -145,6 +145,22 @@ class VirtualMachine:
             node.sync_s = 0.0
         self._is_up = True
 
+    @contextmanager
+    def cut_off(self):
+        """Drop all traffic between this machine and the others."""
+        others = [
+            node for one in self._stage.every_machine if one is not self for node in one.nodes
+        ]
+        links = [(own.name, other.name) for own in self.nodes for other in others]
+        links += [link[::-1] for link in links]
+        self._is_up = False
+        for link in links:
+            self._stage.network.block(*link, blocked=True)
+        yield
+        for link in links:
+            self._stage.network.block(*link, blocked=False)
+        self._is_up = True
+
     def step_clock(self, seconds):
         self._error_s += seconds
         for node in self.nodes:

@@ -6,7 +6,7 @@ all that it has done to its surroundings is undone, such as a pause or a killed 
 
 from inspect import iscoroutinefunction
 
-from tests.handlers.steps import audit, consumers, events, groups, growing, machines, work
+from tests.handlers.steps import audit, consumers, events, groups, growing, machines, network, work
 
 
 def _steps(*modules):
@@ -17,3 +17,5 @@ def _steps(*modules):
 
 STEPS = _steps(audit, consumers, events, groups, growing, machines)
 STEPS |= dict.fromkeys(work.BATCHES, work.publish) | _steps(work)
+#: Also those that no program draws at random.
+ALL_STEPS = STEPS | _steps(network)
