@@ -387,10 +387,10 @@ class Membership:
                 for chunk, indices in renewal.indices.items():
                     self._inbox.losses.check(renewal.attachment, chunk, indices, response)
 
+        if renewal.started:  # A running job is activity, also while no node can renew its lease.
+            self._inbox.activity.expect(renewal.requested_s)
         attachment = self.require_live(renewal.attachment)
         extend_ms = min(round(renewal.lease_s * 1000), MAX_EXTEND_MS)
-        if renewal.started:
-            self._inbox.activity.expect(renewal.requested_s)
         runs = renewal.runs()
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]

@@ -20,7 +20,7 @@ MIN_INTERVAL_S: Final = 0.05
 #: The number of nodes that must report a topic as missing. A single node may be lagging.
 NOT_FOUND_QUORUM: Final = 2
 #: After this many consecutive refreshes with connections to at most half of the nodes, ask the
-#: other nodes first.
+#: other nodes first. Nodes up to 0.9.0 do not say when they are unsure.
 MAX_MINORITY_REFRESHES: Final = 4
 #: Try another node if there is no response within this time.
 RESPONSE_TIMEOUT_S: Final = 1.0
@@ -55,6 +55,8 @@ class MetadataRefresher:
         #: The number of consecutive refreshes with connections to at most half of the nodes. Those
         #: nodes may be cut off from the rest, and then know nothing of new leaders.
         self._minority_refreshes = 0
+        #: The topic and the address of each running `_double_check`.
+        self._checks: set[tuple[str, str]] = set()
 
     async def refresh(self, topic: str) -> None:
         """Start or join a refresh of a topic's leaders, and wait until it succeeds or fails."""
@@ -164,11 +166,24 @@ class MetadataRefresher:
         with anyio.move_on_after(RESPONSE_TIMEOUT_S):
             try:
                 reply = connection.send_request(lambda request: m.DescribeTopic(request, topic))
-                self.update(await reply.wait(m.TopicReply))
+                self.update(described := await reply.wait(m.TopicReply))
             except NotFound:
                 state.not_found += 1
             except ChronosError:
                 pass  # another node may know
             else:
+                if described.is_unsure and not self._nodes.closed:
+                    for address in self._nodes.next_two(but=connection.welcome.address):
+                        self._tasks.start_soon(self._double_check, topic, address)
                 return True
         return False
+
+    async def _double_check(self, topic: str, address: str) -> None:
+        """Ask another node, because one was unsure. It may be down, so nothing waits for this."""
+        if (topic, address) in self._checks:
+            return
+        self._checks.add((topic, address))
+        with suppress(ChronosError), anyio.move_on_after(RESPONSE_TIMEOUT_S):
+            connection = await self._nodes.node(address)
+            self.update(await connection.call(m.DescribeTopic(0, topic)))
+        self._checks.remove((topic, address))

@@ -59,6 +59,7 @@ class ConnectionPool:
         self._by_address: dict[str, NodeConnection] = {}
         #: The advertised addresses of all nodes.
         self._known: tuple[str, ...] = ()
+        self._turn = 0
         #: A node to avoid for requests that any node can serve, or "".
         self._avoided = ""
         #: Once set, no further connections or tasks are started.
@@ -96,6 +97,16 @@ class ConnectionPool:
         """Return the addresses of nodes without an open connection."""
         connected = {connection.welcome.address for connection in self.open()}
         return [address for address in self._known if address not in connected]
+
+    def next_two(self, but: str) -> list[str]:
+        """Return up to two nodes other than `but`, in rotation.
+
+        They are far apart in the list of nodes, in which those of one machine are neighbours.
+        """
+        others = [address for address in self._known if address != but]
+        self._turn += 1
+        turns = (self._turn, self._turn + len(others) // 2)[: len(others)]
+        return [others[turn % len(others)] for turn in turns]
 
     def is_failing(self, address: str) -> bool:
         """Tell whether the connection to a node has failed, and is still down."""

@@ -29,7 +29,8 @@ class TopicReply(Answer, frozen=True, array_like=True, tag=13):
     """A response that describes a topic. `created` is true if the request created the topic.
 
     In a cluster, `nodes` lists all node addresses. Of two responses, the one with the higher
-    `version` is newer, even if they come from different nodes.
+    `version` is newer, even if they come from different nodes. `is_unsure` means that the node has no
+    lease from a majority, so that other nodes may know of newer leaders.
     """
 
     large = True
@@ -38,6 +39,7 @@ class TopicReply(Answer, frozen=True, array_like=True, tag=13):
     created: bool = False
     nodes: list[str] = field(default_factory=list)
     version: Count = 0
+    is_unsure: bool = False
 
 
 class CreateTopic(Request[TopicReply], frozen=True, array_like=True, tag=10):
@@ -137,7 +139,7 @@ class ListTopics(Request[TopicsReply], frozen=True, array_like=True, tag=12):
 
 
 class LeadersChanged(Message, frozen=True, array_like=True, tag=15):
-    """An unsolicited notice that a topic's leaders changed. There is no response."""
+    """An unsolicited notice that a topic's leaders changed, or may have. There is no response."""
 
     topic: Name
 

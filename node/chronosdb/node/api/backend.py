@@ -82,6 +82,8 @@ class Backend:
     schedule_owners: ScheduleOwners
     routes: RouteFinder
     webhooks: WebhookAdmin
+    #: Whether the node may lead partitions.
+    has_lease: Callable[[], bool]
     #: Whether the node has lost touch with its cluster's majority.
     is_cut_off: Callable[[], bool]
     #: The memory for output that clients have not read yet.

@@ -32,6 +32,7 @@ from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.datadir.worker_identity import is_further_worker, is_worker
 from chronosdb.node.groups.assigner import Assigner
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.lease_notices import notify_while_without_lease
 from chronosdb.node.groups.owners import ClusterOwners
 from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import LocalStatus, Overview
@@ -329,6 +330,7 @@ class ClusterMode:
         self.owners.on_members = reporter.changed
         async with trio.open_nursery() as nursery:
             nursery.start_soon(consumers.run, self.metadata)
+            nursery.start_soon(notify_while_without_lease, consumers, self.heartbeats)
             nursery.start_soon(self._assigner.run)
             nursery.start_soon(reporter.run)
             nursery.start_soon(self._disk_space.run)

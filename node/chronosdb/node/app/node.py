@@ -516,6 +516,7 @@ class Node:
             schedule_owners=ScheduleOwners(metadata, schedules, accounts),
             routes=RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
             webhooks=webhooks,
+            has_lease=mode.may_lead,
             is_cut_off=mode.is_cut_off,
             output=self.output,
             input=self._input,

@@ -231,6 +231,10 @@ class Consumers:
         found = self._groups.get((topic, group))
         return {} if found is None else dict(sorted(found.members.items()))
 
+    def all_members(self) -> list[Subscription]:
+        """Return the local members of all groups."""
+        return [member for group in self._groups.values() for member in group.members.values()]
+
     def generation(self, topic: str, group: str) -> int:
         """Return the group's generation (assignment counter) on this node; 0 without members."""
         found = self._groups.get((topic, group))

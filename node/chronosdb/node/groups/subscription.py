@@ -26,6 +26,7 @@ from chronosdb.wire.messages import (
     Closing,
     Deliver,
     Inquire,
+    LeadersChanged,
     Message,
     Reclaim,
     Sharing,
@@ -314,6 +315,11 @@ class Subscription(Member):
         """Take the client's answer to an inquiry, unless it comes too late."""
         if (waiting := self._inquiries.pop(serial, None)) is not None:
             waiting.set(holdings)
+
+    def doubt_leaders(self) -> None:
+        """Have the client look up the topic's leaders, unless it is not reading."""
+        if not self.gone and not self.is_polled and self._has_capacity():
+            self._send(LeadersChanged(self.topic))
 
     def end(self, reason: str) -> None:
         """Close the connection because the topic or group was deleted; the client resubscribes.

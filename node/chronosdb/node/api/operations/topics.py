@@ -125,4 +125,5 @@ class TopicOperations(BaseSession):
     def _topic_reply(self, info: TopicInfo, *, created: bool = False) -> m.TopicReply:
         nodes = self._broker.addresses()
         version = self._broker.version
-        return m.TopicReply(NO_REQUEST, self._topic_info(info), created, nodes, version)
+        is_unsure = not self._backend.has_lease()
+        return m.TopicReply(NO_REQUEST, self._topic_info(info), created, nodes, version, is_unsure)
