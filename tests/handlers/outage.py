@@ -38,7 +38,9 @@ def generate_outage(seed):
         seconds = rng.choice((9, 15))
         faults = [("cut_off", None, seconds)]
     long = Job("long.0", "long", seconds + 20)
-    later = [Job(f"u{number}.{number}", f"u{number}", 0.2) for number in range(1, 13)]
-    program.steps += [("long_jobs", "native", [long]), ("wait", 2), *faults, ("wait", seconds)]
-    program.steps.append(("trickle", "native", later, 0.5))
+    # A backlog keeps events in the busy consumer's buffer, before the fault and right after it.
+    backlog = [Job(f"u{number}.{number}", f"u{number}", 0.2) for number in range(1, 41)]
+    timers = [Job(f"v{n}.{n}", f"v{n}", 0.2, after_s=seconds + n / 10) for n in range(41)]
+    program.steps += [("long_jobs", "native", [long, *backlog * (seed % 2), *timers]), ("wait", 2)]
+    program.steps += [*faults, ("wait", seconds + 5)]
     return program

@@ -19,7 +19,7 @@ from tests.handlers.generator import KINDS, generate
 from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span
 from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
 from tests.handlers.rules import STARTS, judge, repeats, starts, too_lenient, topic, waiting
-from tests.handlers.steps import STEPS
+from tests.handlers.steps import ALL_STEPS
 from tests.support.prometheus import needs_promtool
 from tests.support.reasons import parse
 
@@ -622,9 +622,10 @@ def test_only_steps_that_have_overlapped_are_a_pair():
 @pytest.mark.long
 def test_the_generator_uses_every_step_and_every_kind_of_consumer():
     programs = [generate(kind, seed) for kind in KINDS for seed in range(30)]
-    assert {step[0] for one in programs for step in one.steps} == {*STEPS, "wait", "reach"}
+    assert {step[0] for one in programs for step in one.steps} == {*ALL_STEPS, "wait", "reach"}
     assert {plan.kind for one in programs for _, plan in one.places} == {
         *pairs.CONSUMERS,
+        "loop",
         "prefetch",
     }
 
