@@ -23,6 +23,7 @@ from tests.node.groups.running_jobs import (
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
 from tests.support.machines import connect_library
+from tests.support.one_address import through
 
 MODES = ("shared", "keyed", "fair", "ordered")
 GROUP = "/topics/t/groups/g"
@@ -503,3 +504,38 @@ async def test_an_ack_that_is_retried_while_the_leader_lacks_its_lease_is_in_tim
                 node.mode.replica_manager._lease_changed(True)
             async with nodes.library() as other, join(other) as later:
                 assert await received(later, 10) == []
+
+
+@pytest.mark.long
+async def test_a_job_outlasts_an_outage_of_many_ack_timeouts(clock):
+    async with standalone(clock, *"abcd") as (node, db), join(db, max_runtime="1h") as busy:
+        await start(busy)
+        await trio.sleep(20)
+        await node.crash()
+        await trio.sleep(400)
+        await node.start()
+        await trio.sleep(20)
+        async with join(db) as idle:
+            assert sorted(await received(idle, 20)) == [*"bcd"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_one_address", [False, True])
+async def test_a_job_outlasts_a_leader_that_loses_only_its_peers(clock, has_one_address):
+    async def dial(host, port):
+        return AnyioStream(await nodes.hosts.at("app").open_stream(host, port))
+
+    async with cluster(clock) as nodes:
+        [leader] = (await nodes.topic(partitions=1)).leaders
+        others = [name for name in nodes.nodes if name != leader]
+        client = connect_library(nodes.any, f"{leader}:9000", dial)
+        client = through(nodes, leader, *others, silent=True) if has_one_address else client
+        async with client as db, join(db) as busy:
+            await publish(db, "a")
+            job = await start(busy)
+            nodes.hosts.isolate(leader, others)
+            await trio.sleep(3)
+            async with through(nodes, *others) as other, join(other) as idle:
+                assert await received(idle, GRACE_S + 3) == []
+            await job.ack()
+        nodes.hosts.heal()

@@ -125,13 +125,13 @@ async def test_an_exception_ends_the_subscription(clock):
 
 async def test_a_worker_falls_silent(clock):
     async def consume(db):
-        async with join(db, max_stall=70) as events:
+        async with join(db, max_stall=300) as events:
             await start(events)
             await trio.sleep_forever()
 
     async with standalone(clock, "a") as (node, _), freezable(node, consume) as process:
         process.stop()
-        await trio.sleep(80)
+        await trio.sleep(330)
         assert await counted(node) == {"silent": 1}
 
 

@@ -51,6 +51,8 @@ IDLE_S: Final = 0.1
 STARTS_S: Final = 0.1
 #: A leader that leaves a keepalive ping unanswered for this long may have been replaced.
 SILENT_S: Final = 0.5
+#: By then, a node that still expects this consumer has asked for its leases.
+_RESUME_S: Final = 1.0
 
 
 class Membership:
@@ -108,6 +110,7 @@ class Membership:
                     tasks.start_soon(self._watch_silence)
                     tasks.start_soon(self._rotate_credits, tasks)
                     tasks.start_soon(self._keep_leases)
+                    tasks.start_soon(self._check_orphans)
                     tasks.start_soon(self._report_idleness)
                     tasks.start_soon(self._close_on_request)
                     if self._options.slots:
@@ -375,6 +378,14 @@ class Membership:
             for renewal in self._inbox.leases.due(now_s):
                 with suppress(LeaseLost):
                     self._renew(renewal)
+
+    async def _check_orphans(self) -> None:
+        """After a reconnect or a change of leader, check that the running jobs have their leases."""
+        while True:
+            await self._changed.wait()
+            if self._inbox.leases.orphans:
+                await anyio.sleep(_RESUME_S)
+                self.resumer.check_leases(self.attached)
 
     def _renew(self, renewal: Renewal) -> None:
         """Send a lease renewal, and record the new deadline once the node confirms it."""

@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import islice, pairwise
 
+import anyio
+
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.background_acks import BackgroundAcks
 from chronosdb.client.consuming.chunk import Chunk, Slice
@@ -77,21 +79,22 @@ class Resumer:
         for part in _of_source(self.acking.values(), source):
             finished += part.runs()
         attachment.report_leases(request, _rows(leases), merged(finished))
-        self._check_leases(attachment, source)
 
-    def _check_leases(self, attachment: Attachment, source: Source) -> None:
-        """Find out which of the first running jobs were reported too late, in order to name them.
+    def check_leases(self, attached: Callable[[int], Attachment | None]) -> None:
+        """Find out which of the first running jobs have lost their leases, in order to name them.
 
-        A report has no response, and a worker's next renewal can be minutes away.
+        A report has no response, and a worker's next renewal can be minutes away. `attached` returns
+        the subscription on a partition's leader.
         """
         leases = self._inbox.leases
-        now_s = attachment.connection.received_s
-        moved = (one for one in leases if one.source == source and one.attachment is attachment)
-        jobs = ((one, i) for one in moved for i in leases.running(one, now_s))
+        now_s = anyio.current_time()
+        orphans = (chunk for chunk in leases if chunk in leases.orphans)
+        jobs = ((chunk, index) for chunk in orphans for index in leases.running(chunk, now_s))
         for chunk, index in islice(jobs, LISTED_MAX):
-            runs = Slice(chunk, index, index + 1).runs()
-            reply = attachment.extend(source, runs, chunk.attempts[index], 0, started=True)
-            reply.then(partial(self._inbox.losses.check, attachment, chunk, [index]))
+            if (leader := attached(chunk.partition)) is not None and leader.can_resume:
+                runs = Slice(chunk, index, index + 1).runs()
+                reply = leader.extend(chunk.source, runs, chunk.attempts[index], 0, started=True)
+                reply.then(partial(self._inbox.losses.check, chunk.attachment, chunk, [index]))
 
     def receive(self, message: m.Deliver, attachment: Attachment) -> None:
         """Add a delivery to the buffer, except for the events that must not start.
