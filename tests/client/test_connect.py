@@ -159,7 +159,7 @@ async def test_the_deadline_bounds_connecting_too() -> None:
 @both_backends
 async def test_handshake_times_out() -> None:
     async with running_node() as node:
-        node.script(m.Hello, stays_silent)
+        node.script(m.Hello, *[stays_silent] * 8)
         with pytest.raises(ConnectionLost, match="did not answer within 5 s"):
             async with client_of(node):
                 raise AssertionError("not reached")
@@ -185,7 +185,7 @@ async def test_failed_handshake_raises_a_clear_error(
     greeting: Script, error: type[Exception], text: str
 ) -> None:
     async with running_node() as node:
-        node.script(m.Hello, greeting)
+        node.script(m.Hello, *[greeting] * (8 if error is ConnectionLost else 1))
         with pytest.raises(error, match=text):
             async with client_of(node):
                 raise AssertionError("not reached")
@@ -285,3 +285,31 @@ async def test_closing_fails_requests_of_other_tasks() -> None:
             tasks.start_soon(wait, db)
             await anyio.wait_all_tasks_blocked()
         assert [str(error)[:20] for error in outcomes] == ["the client is closed"]
+
+
+@both_backends
+async def test_a_balancer_is_dialled_again_if_its_node_hangs_or_is_gone() -> None:
+    async with running_node() as node:
+        node.script(m.Hello, stays_silent, lambda peer, _: peer.cut())
+        with anyio.fail_after(1):
+            async with client_of(node):
+                assert len(node.dialled) == 3
+
+
+@both_backends
+async def test_a_wrong_token_does_not_wait_for_a_node_that_hangs() -> None:
+    async with running_node() as node:
+        node.script(m.Hello, stays_silent, fails_with(AuthError("wrong token")))
+        with anyio.fail_after(1), pytest.raises(AuthError):
+            async with client_of(node):
+                raise AssertionError("not reached")
+
+
+@both_backends
+async def test_a_refused_port_is_dialled_once() -> None:
+    async with running_node() as node:
+        node.down = True
+        with pytest.raises(ConnectionLost):
+            async with client_of(node):
+                raise AssertionError("not reached")
+        assert len(node.dialled) == 1

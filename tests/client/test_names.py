@@ -18,6 +18,8 @@ from chronosdb.client.runtime import names
 from chronosdb.client.runtime.names import NODE_NAMES, Names
 from chronosdb.client.runtime.seams import open_tcp
 from chronosdb.node.runtime.environment import TcpNetwork, open_first
+from chronosdb.wire import messages as m
+from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.greeter import serve
 
 
@@ -163,3 +165,40 @@ async def test_a_node_passes_quickly_over_dead_addresses():
 
     with anyio.fail_after(1.1):
         assert await open_first(dial, ["dead"] * 4 + ["live"], 1) == "live"
+
+
+async def _denied_after_a_connection(resolver, port, token=None):
+    hello = m.Hello(PROTOCOL_VERSION, "test", token)
+    addresses = KnownAddresses(parse_addresses(f"a.test:{port}"))
+    one = dialer.Dialer(addresses, hello, open_tcp, Seams(), NODE_NAMES.look_up)
+    one.store.adopt(await _welcome(one))
+    resolver.answer = socket.EAI_NONAME
+    return one
+
+
+async def _welcome(one):
+    connection = await one.dial()
+    await connection.discard(ConnectionLost("done"))
+    return connection.welcome
+
+
+@pytest.mark.parametrize(("token", "keep_s"), [(None, 3600), ("secret", 60)])
+async def test_a_denied_name_keeps_its_address_for_a_while(resolver, monkeypatch, token, keep_s):
+    now_s = 0
+    monkeypatch.setattr(names, "monotonic_ms", lambda: 1000 * now_s)
+    async with listening() as port:
+        one = await _denied_after_a_connection(resolver, port, token)
+        assert await _welcome(one)
+        now_s = keep_s - 1
+        assert await _welcome(one)
+        now_s = keep_s
+        with pytest.raises(ConnectionLost):
+            await one.dial()
+
+
+async def test_a_denied_names_address_must_lead_to_the_same_store(resolver):
+    async with listening() as port:
+        one = await _denied_after_a_connection(resolver, port)
+        one.store.cluster_id = "ours"
+        with pytest.raises(ConnectionLost, match="belongs to another cluster"):
+            await one.dial()

@@ -46,7 +46,7 @@ async def connect(
 ) -> AsyncIterator[Client]:
     """Connect to a node or cluster, and yield a `Client`. Use with `async with`.
 
-    The first connection is not retried, so a wrong address fails fast. After that, the client
+    A refused port or a wrong token fails at once. After the first connection, the client
     reconnects automatically until it is closed.
 
     Args:

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 import anyio
 
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.connection_log import ConnectionLog
-from chronosdb.client.network.dialer import Dialer, new_race
 from chronosdb.client.network.retry import Redial, Retry
-from chronosdb.client.network.routes import of_instance
+from chronosdb.client.network.routes import Routes
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ChronosError
+from chronosdb.wire.errors import ChronosError
 
 
 class DefaultConnection:
@@ -26,12 +24,12 @@ class DefaultConnection:
 
     def __init__(
         self,
-        dialer: Dialer,
+        routes: Routes,
         retry: Retry,
         connection: Connection,
         on_connect: Callable[[Connection], None],
     ) -> None:
-        self._dialer = dialer
+        self._routes = routes
         self._redial = Redial(retry)
         self._log = ConnectionLog()
         self._on_connect = on_connect
@@ -53,8 +51,7 @@ class DefaultConnection:
                 await connection.run()
                 self._log.lost(connection)
                 self._change(None, connection.loss())
-                if connection.welcome.address and connection.dialled is not None:
-                    self._dialer.known_addresses.failed(connection.dialled)
+                self._routes.note_loss(connection)
                 await anyio.sleep(self._redial.after_loss_s(anyio.current_time() - started_s))
                 connection = await self._reconnect(connection)
         except BaseException:
@@ -84,7 +81,7 @@ class DefaultConnection:
         """Dial until a node accepts the client. Return None if all reject it permanently."""
         while True:
             try:
-                connection = await self._dial(lost)
+                connection = await self._routes.to_any_node(lost)
             except ChronosError as error:
                 self._log.failed(error)
                 self._ended = not error.retryable
@@ -97,27 +94,6 @@ class DefaultConnection:
             if self._ended:
                 return None
             await anyio.sleep(self._redial.after_failure_s())
-
-    async def _dial(self, lost: Connection) -> Connection:
-        """Connect to any node.
-
-        An address that no node advertises, such as a load balancer's, may be the only one that
-        works. So it does not wait for its turn while the others time out.
-        """
-        known = self._dialer.known_addresses
-
-        async def any_node() -> Connection:
-            connection = await self._dialer.dial()
-            may_differ = known.entry is None or connection.dialled in known.given
-            return await of_instance(connection, 0 if may_differ else lost.welcome.instance)
-
-        if lost.dialled is None or lost.welcome.address in {"", str(lost.dialled)}:
-            return await any_node()
-        again = partial(self._dialer.dial_one, lost.dialled)
-        # A client that has needed a relay may never reach the others, so a rejection here is final.
-        final = AuthError if known.entry else ()
-        race = new_race(lambda errors: errors[-1] if isinstance(errors[-1], final) else errors[0])
-        return await race.with_fallback(any_node, again, self._dialer.head_start_s, repeats=True)
 
     def _change(self, connection: Connection | None, failure: ChronosError | None) -> None:
         self.current = connection

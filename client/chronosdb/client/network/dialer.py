@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import ssl
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -16,25 +16,28 @@ from anyio.abc import ByteStream
 from chronosdb.client.network.addresses import MAX_ADDRESSES, Address
 from chronosdb.client.network.connection import READ_BYTES, Connection
 from chronosdb.client.network.known_addresses import KnownAddresses
+from chronosdb.client.network.store import Store
 from chronosdb.client.network.tls import start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
-from chronosdb.client.runtime.names import Lookup, unresolved
+from chronosdb.client.runtime.names import DENIED_KEEP_S, Lookup, unresolved
 from chronosdb.client.runtime.race import Race
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError, TlsError
+from chronosdb.wire.errors import AuthError, ChronosError, ConnectionLost, ProtocolError, TlsError
 from chronosdb.wire.limits import PROTOCOL_VERSION
 
 #: The timeout for connecting to one address, including the handshake but not the lookup.
 DIAL_S: Final = 5.0
 #: After waiting this long for a lookup, the other addresses get their turn.
 _LOOKUP_TURN_S: Final = 1.0
-#: How long the direct way to a node is tried alone: at first, and once the client has needed a relay.
-#: A worker must be back within a node's `reconnect_grace` to keep its leases.
-_HEAD_START_S: Final = 0.5
-_SHORT_HEAD_START_S: Final = 0.05
+#: A balancer's address stands for several nodes. The first connection tries it up to this often, if
+#: it is accepted and closed, or hangs for this long.
+_FIRST_TRIES: Final = 8
+_HANG_S: Final = 0.5
+#: Replaces `DENIED_KEEP_S` if a token is sent without TLS, because a stranger could read it.
+_EXPOSED_KEEP_S: Final = 60.0
 #: The smallest acceptable frame limit: every request without payloads must fit.
 MIN_FRAME_BYTES: Final = 128 * 1024
 
@@ -51,11 +54,7 @@ class Dialer:
     tls: ssl.SSLContext | None = None
     #: Gets the nodes' times. None if the client's clock is never corrected.
     clock: WallClock | None = None
-
-    @property
-    def head_start_s(self) -> float:
-        """How long advertised addresses are tried before one that is known to work."""
-        return _SHORT_HEAD_START_S if self.known_addresses.entry else _HEAD_START_S
+    store: Store = field(default_factory=Store)
 
     async def dial(self, within_s: float = math.inf, *, is_only_try: bool = False) -> Connection:
         """Connect to the first known address that completes the handshake.
@@ -79,7 +78,7 @@ class Dialer:
             lookup = lookups[address] = lookups.get(address) or self.look_up(address.host)
             try:
                 with anyio.move_on_after(min(share_s, _LOOKUP_TURN_S)) as turn:
-                    hosts = await _hosts(address, lookup, fresh=address in outdated)
+                    hosts = await self._hosts(address, lookup, fresh=address in outdated)
                 if turn.cancelled_caught and (is_only_try or not failures):
                     waiting.append(address)
                     continue
@@ -89,35 +88,79 @@ class Dialer:
                 if is_only_try and not lookup.is_done:
                     outdated.add(address)
                     waiting.append(address)
-                return await self._dial_hosts(address, hosts, min(share_s, DIAL_S))
+                tries = _FIRST_TRIES if is_only_try and not waiting else 1
+                dial = self._dial_hosts(address, hosts, min(share_s, DIAL_S), tries)
+                return await self._of_store(dial, address, lookup, may_change=True)
             except ChronosError as error:
                 self.known_addresses.failed(address)
                 failures.append(error)
         # Prefer a retryable error, since that node may recover, and then an informative one.
         raise max(failures, key=lambda error: (error.retryable, isinstance(error, TlsError)))
 
-    async def dial_one(self, address: Address) -> Connection:
+    async def dial_one(self, address: Address, *, may_change_store: bool = False) -> Connection:
         """Connect to the node at `address`, or raise ChronosError."""
-        hosts = await _hosts(address, self.look_up(address.host))
-        return await self._dial_hosts(address, hosts, DIAL_S)
+        lookup = self.look_up(address.host)
+        dial = self._dial_hosts(address, await self._hosts(address, lookup), DIAL_S)
+        return await self._of_store(dial, address, lookup, may_change=may_change_store)
 
-    async def _dial_hosts(self, address: Address, hosts: list[str], within_s: float) -> Connection:
+    async def _of_store(
+        self, dial: Awaitable[Connection], address: Address, lookup: Lookup, *, may_change: bool
+    ) -> Connection:
+        """Await a new connection, and refuse it if it leads to a stranger (I39).
+
+        Another store is accepted only at an address that the user gave. What a remote cluster
+        advertises can be a node on the client's machine, and a name's former IP address anybody's.
+        """
+        try:
+            connection = await dial
+        except AuthError as error:
+            if not lookup.is_denied:
+                raise
+            problem = f"{address.host} does not resolve, and its last address rejects this client"
+            raise ConnectionLost(problem) from error
+        may_change = may_change and address in self.known_addresses.given and not lookup.is_denied
+        if not may_change and (difference := self.store.difference(connection.welcome)):
+            await connection.discard(ConnectionLost(f"the node at {address} {difference}"))
+            raise connection.loss()
+        return connection
+
+    async def _hosts(self, address: Address, lookup: Lookup, *, fresh: bool = False) -> list[str]:
+        keep_s = 0.0  # Before the first connection, a stranger could not be recognized.
+        if self.store.cluster_id is not None:
+            keep_s = _EXPOSED_KEEP_S if self.hello.token and self.tls is None else DENIED_KEEP_S
+        with stream_errors(f"connecting to {address}"):
+            return (await lookup.addresses(fresh=fresh, denied_keep_s=keep_s))[:MAX_ADDRESSES]
+
+    async def _dial_hosts(
+        self, address: Address, hosts: list[str], within_s: float, tries: int = 1
+    ) -> Connection:
         """Connect to a name's IP addresses concurrently, and return the first working connection.
 
         A connection must complete the protocol handshake, because a hung node still accepts TCP.
         """
-
-        async def attempt(host: str) -> Connection:
-            with stream_errors(f"connecting to {address}"):
-                return await self._handshake(await self.open_stream(host, address.port), address)
-
-        # A rejection by a node is more informative than a failure to connect.
-        race = new_race(lambda errors: min(errors, key=lambda one: type(one) is ConnectionLost))
+        attempts = [partial(self._dial_host, address, host, tries) for host in hosts]
         with anyio.move_on_after(within_s):
-            connection = await race.staggered([partial(attempt, host) for host in hosts])
+            connection = await new_race(_most_informative).staggered(attempts)
             connection.dialled = address
             return connection
         raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s")
+
+    async def _dial_host(self, address: Address, host: str, tries: int) -> Connection:
+        """Connect to one IP address. A refused port or a node's rejection ends the tries."""
+        race = new_race(_most_informative)
+
+        async def attempt() -> Connection:
+            stream = None
+            try:
+                with stream_errors(f"connecting to {address}"):
+                    stream = await self.open_stream(host, address.port)
+                    return await self._handshake(stream, address)
+            except ChronosError as error:
+                if tries > 1 and (stream is None or type(error) is not ConnectionLost):
+                    race.give_up(error)
+                raise
+
+        return await race.staggered([attempt] * tries, _HANG_S)
 
     async def _handshake(self, stream: ByteStream, address: Address) -> Connection:
         """Start TLS if configured, and exchange Hello and Welcome. Close the stream on failure."""
@@ -147,9 +190,9 @@ def new_race(
     return Race(ChronosError, discard, explain)
 
 
-async def _hosts(address: Address, lookup: Lookup, *, fresh: bool = False) -> list[str]:
-    with stream_errors(f"connecting to {address}"):
-        return (await lookup.addresses(fresh=fresh))[:MAX_ADDRESSES]
+def _most_informative(errors: list[ChronosError]) -> ChronosError:
+    """Prefer a rejection by a node to a failure to connect."""
+    return min(errors, key=lambda one: type(one) is ConnectionLost)
 
 
 async def _first_message(stream: ByteStream, session: Session) -> object:

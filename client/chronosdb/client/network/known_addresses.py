@@ -23,6 +23,15 @@ class KnownAddresses:
         """Return all addresses, with those that failed most recently last."""
         return tuple(self._order)
 
+    def entries(self) -> tuple[Address, ...]:
+        """Return the addresses that may lead to any node, as a load balancer's does.
+
+        These are the given ones that no node advertises, or all once the client has needed a relay.
+        """
+        if self.entry is not None:
+            return self.entry, *self.given
+        return tuple(address for address in self.given if address not in self._discovered)
+
     def update(self, nodes: Iterable[str]) -> None:
         """Replace the discovered node addresses. An empty list is ignored."""
         discovered = tuple(found for text in nodes if (found := address_of(text)) is not None)

@@ -6,7 +6,6 @@ opened on demand.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
@@ -23,8 +22,6 @@ from chronosdb.client.network.routes import Routes
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Overloaded
-
-logger = logging.getLogger(__name__)
 
 #: The limit on connections besides the default one.
 MAX_NODE_CONNECTIONS: Final = 64
@@ -50,11 +47,9 @@ class ConnectionPool:
         self.on_leaders_changed: LeadersCallback = lambda _topic, _connection: None
         #: Called on reconnecting after all connections were lost.
         self.on_reconnect: Callable[[], None] = lambda: None
-        self._cluster_id = connection.welcome.cluster_id
-        self._instance = connection.welcome.instance
         #: False while connected to a standalone node.
         self.clustered = False
-        self._default = DefaultConnection(dialer, retry, connection, self._on_connect)
+        self._default = DefaultConnection(self._routes, retry, connection, self._on_connect)
         #: Keyed by address. Invariant: `_sweep` runs while this is not empty.
         self._by_address: dict[str, NodeConnection] = {}
         #: The advertised addresses of all nodes.
@@ -187,10 +182,7 @@ class ConnectionPool:
         return entry
 
     async def _dial(self, text: str) -> Connection:
-        # Otherwise the cluster may have been restored since the client's last contact.
-        is_certain = self.some is not None or self._dialer.known_addresses.entry is not None
-        instance = self._instance if is_certain else 0
-        connection = await self._routes.dial(text, self._cluster_id, instance)
+        connection = await self._routes.to_node(text)
         self._on_connect(connection)
         return connection
 
@@ -205,18 +197,9 @@ class ConnectionPool:
                 await entry.close(ConnectionLost("the connection was closed because it was idle"))
 
     def _on_connect(self, connection: Connection) -> None:
-        """Adopt a new connection, and warn if the node's data is not what we have used so far."""
+        """Adopt a new connection."""
         welcome = connection.welcome
-        if self._instance and welcome.instance not in {0, self._instance}:
-            logger.warning(
-                "node %s of cluster %s is not part of the instance that this client has used so far:"
-                " it was restored, recovered or started with an empty data directory, and may lack"
-                " acknowledged events. Unless that was intended, check its volume",
-                welcome.node_id,
-                welcome.cluster_id,
-            )
-        self._instance = welcome.instance or self._instance
-        self._cluster_id = welcome.cluster_id
+        self._routes.note(connection)
         if self.clustered and self.some is None:
             self.on_reconnect()
         self.clustered = self.clustered or bool(welcome.address)

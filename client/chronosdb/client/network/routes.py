@@ -1,4 +1,9 @@
-"""The ways to a particular node: directly, or else relayed by a node that the client can reach."""
+"""Decides where a client dials after its first connection.
+
+There is one rule. Advertised addresses get a head start. Then the client also tries an *entry*: an
+address that has worked or was given, whose node relays it if necessary. An advertised address may
+lead to a stranger, so nothing that is heard there ends the attempt.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from typing import Final
 
 from chronosdb.client.network.addresses import MAX_ADDRESSES
@@ -13,11 +19,16 @@ from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.dialer import Dialer, new_race
 from chronosdb.client.network.known_addresses import address_of
 from chronosdb.client.runtime.log import log
-from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionLost, ProtocolError
+from chronosdb.client.runtime.race import Attempt
+from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionLost
 
 #: The detail of an error that holds the address of a node that runs, but is out of reach.
 UNREACHABLE: Final = "unreachable"
 _TOO_OLD: Final = "the node that this client reaches is too old to relay"
+#: How long advertised addresses are tried alone: normally, and if an entry is the way that is known
+#: to work. A worker must be back within a node's `reconnect_grace` to keep its leases.
+_HEAD_START_S: Final = 0.5
+_SHORT_HEAD_START_S: Final = 0.05
 
 
 class _TooOld(ConnectionLost):
@@ -25,7 +36,7 @@ class _TooOld(ConnectionLost):
 
 
 class Routes:
-    """Opens connections to the nodes at advertised addresses."""
+    """Opens connections to any node, or to the one that advertises an address."""
 
     def __init__(self, dialer: Dialer, connections: Callable[[], Iterable[Connection]]) -> None:
         self._dialer = dialer
@@ -34,36 +45,38 @@ class Routes:
         #: By advertised address, the relayed attempts since the last one that succeeded.
         self._attempts: Counter[str] = Counter()
         self._has_logged = False
+        #: The advertised address of the node that was last reached at another one.
+        self._entered = ""
 
-    async def dial(self, text: str, cluster_id: str, instance: int) -> Connection:
-        """Connect to the node of this cluster that advertises `text`, or raise ChronosError.
+    def note(self, connection: Connection) -> None:
+        """Learn from a connection that the client is going to use."""
+        self._dialer.store.adopt(connection.welcome)
+        if _has_entered(connection):
+            self._entered = connection.welcome.address
 
-        Unless `instance` is 0, a node that is dialled directly must be of that instance.
-        """
+    def note_loss(self, connection: Connection) -> None:
+        """Try the address of a lost connection to a cluster last."""
+        if connection.welcome.address and connection.dialled is not None:
+            self._known.failed(connection.dialled)
+
+    async def to_any_node(self, lost: Connection) -> Connection:
+        """Replace the default connection, or raise ChronosError. Only this can change the store."""
+        if lost.dialled is None or not _has_entered(lost):
+            return await self._dialer.dial()
+        again = partial(self._dialer.dial_one, lost.dialled, may_change_store=True)
+        return await self._race(lost.welcome.address, self._dialer.dial, again, itemgetter(0))
+
+    async def to_node(self, text: str) -> Connection:
+        """Connect to the node of this cluster that advertises `text`, or raise ChronosError."""
         address = address_of(text)
         if address is None:
             raise ConnectionLost(f"the cluster reported an invalid leader address: {text!r}")
-        is_refused = False
 
         async def direct() -> Connection:
-            nonlocal is_refused
-            try:
-                connection = await of_instance(await self._dialer.dial_one(address), instance)
-                return await _checked(connection, text, cluster_id)
-            except ChronosError as error:
-                is_refused = not isinstance(error, ConnectionLost | ProtocolError)
-                raise
+            return await _checked(await self._dialer.dial_one(address), text)
 
-        async def relayed() -> Connection:
-            if is_refused:
-                raise ConnectionLost("")
-            return await self._relayed(text, cluster_id)
-
-        race = new_race(partial(self._explain, text))
-        has_failed = self._known.entry is not None
-        connection = await race.with_fallback(
-            direct, relayed, self._dialer.head_start_s, repeats=has_failed
-        )
+        relayed = partial(self._relayed, text)
+        connection = await self._race(text, direct, relayed, partial(self._explain, text))
         if connection.dialled != address:
             self._known.entry = connection.dialled
         if connection.welcome.relayed_by and not self._has_logged:
@@ -75,12 +88,34 @@ class Routes:
             )
         return connection
 
-    async def _relayed(self, text: str, cluster_id: str) -> Connection:
+    async def _race(
+        self,
+        node: str,
+        direct: Attempt[Connection],
+        by_entry: Attempt[Connection],
+        explain: Callable[[list[ChronosError]], ChronosError],
+    ) -> Connection:
+        """Try both ways. A balancer may choose a node that hangs, so its way is tried repeatedly."""
+        race = new_race(explain)
+        needs_entry = self._known.entry is not None or node == self._entered
+
+        async def fallback() -> Connection:
+            try:
+                return await by_entry()
+            except AuthError as error:
+                if self._known.entry is not None:  # The client may never reach another node to ask.
+                    race.give_up(error)
+                raise
+
+        head_start_s = _SHORT_HEAD_START_S if needs_entry else _HEAD_START_S
+        repeats = bool(self._known.entries())
+        return await race.with_fallback(direct, fallback, head_start_s, repeats=repeats)
+
+    async def _relayed(self, text: str) -> Connection:
         """Ask for the node at an address that is known to work. An empty error means none is."""
         connections = list(self._connections())
         able = (one.dialled for one in connections if one.welcome.relayed_by is not None)
-        earlier = (self._known.entry, *self._known.given) if self._known.entry else ()
-        entries = [entry for entry in dict.fromkeys((*able, *earlier)) if entry is not None]
+        entries = [one for one in dict.fromkeys((*able, *self._known.entries())) if one is not None]
         if not entries:
             raise _TooOld(_TOO_OLD) if connections else ConnectionLost("")
         entry = entries[self._attempts[text] % len(entries)]
@@ -92,17 +127,17 @@ class Routes:
         if connection.welcome.relayed_by is None and connection.welcome.address != text:
             await connection.discard(_TooOld(_TOO_OLD))
             raise connection.loss()
-        await _checked(connection, text, cluster_id)
+        await _checked(connection, text)
         del self._attempts[text]
         return connection
 
     def _explain(self, text: str, errors: list[ChronosError]) -> ChronosError:
         """Combine the errors of the direct attempt and of the last relayed one."""
         direct, *_, relayed = errors
-        if not relayed.message or not direct.retryable:
+        # A rejection stands, unless a balancer may yet give the cluster's own answer.
+        may_pass = relayed.retryable and not isinstance(relayed, _TooOld) and self._known.entries()
+        if not relayed.message or not (direct.retryable or may_pass):
             return direct
-        if isinstance(relayed, AuthError) and self._known.entry is not None:
-            return relayed
         remedy = f"make {text} reachable from here, or change that node's setting advertise"
         details = direct.details
         if isinstance(relayed, _TooOld):
@@ -112,33 +147,22 @@ class Routes:
             details = {UNREACHABLE: text}
         else:
             why = f"relaying failed too: {relayed.message}"
-        error = type(direct)(f"{direct.message}; {why}", details=details)
+        kind = type(direct) if direct.retryable else ConnectionLost
+        error = kind(f"{direct.message}; {why}", details=details)
         error.retryable = True
         return error
 
 
-async def of_instance(connection: Connection, instance: int) -> Connection:
-    """Return `connection`, unless it leads to another cluster of the same name. 0 allows any.
+def _has_entered(connection: Connection) -> bool:
+    """Tell whether a cluster's node was reached at an address that it does not advertise."""
+    return connection.welcome.address not in {"", str(connection.dialled)}
 
-    An address that a remote cluster advertises can be that of a cluster on the client's machine.
-    """
-    if instance and connection.welcome.instance not in {0, instance}:
-        problem = f"the node at {connection.dialled} belongs to another cluster of the same name"
+
+async def _checked(connection: Connection, text: str) -> Connection:
+    """Return `connection` if the wanted node has answered. Otherwise close it, and raise."""
+    welcome = connection.welcome
+    if welcome.address not in {"", text}:
+        problem = f"{text} leads to another node, {welcome.node_id}; its name may be out of date"
         await connection.discard(ConnectionLost(problem))
         raise connection.loss()
     return connection
-
-
-async def _checked(connection: Connection, text: str, cluster_id: str) -> Connection:
-    """Return `connection` if the wanted node has answered. Otherwise close it, and raise."""
-    welcome = connection.welcome
-    if welcome.cluster_id != cluster_id:
-        problem = (
-            f"the node at {connection.dialled} belongs to another cluster, {welcome.cluster_id}"
-        )
-    elif welcome.address not in {"", text}:
-        problem = f"{text} leads to another node, {welcome.node_id}; its name may be out of date"
-    else:
-        return connection
-    await connection.discard(ConnectionLost(problem))
-    raise connection.loss()

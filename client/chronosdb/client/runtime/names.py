@@ -3,6 +3,10 @@
 The system's resolver takes seconds to pass over a dead name server, which is longer than an attempt
 may take. So each name has one lookup at a time, in a thread of its own, and its last answer is used
 while that lookup is slow. Any thread and event loop may use these classes.
+
+A name is *denied* while the resolver says that it does not exist. Its addresses may then belong to
+somebody else. But glibc says the same in an outage, if another source follows `dns` in
+nsswitch.conf. So a caller that can recognize its server may go on using them for a while.
 """
 
 from __future__ import annotations
@@ -22,6 +26,8 @@ from chronosdb.client.runtime.threads import start_daemon
 
 #: The last answer is used once a lookup has taken this long.
 _PATIENCE_MS: Final = 250
+#: For how long such a caller uses the last answer for a denied name.
+DENIED_KEEP_S: Final = 3600.0
 NAMES_MAX: Final = 1024
 THREADS_MAX: Final = 256
 
@@ -29,27 +35,38 @@ THREADS_MAX: Final = 256
 class Lookup:
     """One lookup of a host's IP addresses."""
 
-    def __init__(self, known: list[str], known_ms: int = 0) -> None:
+    def __init__(self, known: list[str], known_ms: int = 0, denied_ms: float = math.inf) -> None:
         #: The newest answer, which may be an earlier lookup's, and its time. Empty if there is none.
         self.known = known
         self.known_ms = known_ms
+        #: Since when the name is denied.
+        self.denied_ms = denied_ms
         self.is_done = False
         self._began_ms = monotonic_ms()
         #: The arguments of the OSError to raise if nothing is known.
         self._failure: tuple[object, ...] = ()
         self._waiters: set[ThreadSafeFlag] = set()
 
-    async def addresses(self, *, fresh: bool = False) -> list[str]:
+    @property
+    def is_denied(self) -> bool:
+        """Whether the resolver has denied the name since its last answer."""
+        return self.denied_ms < math.inf
+
+    async def addresses(self, *, fresh: bool = False, denied_keep_s: float = 0) -> list[str]:
         """Return the addresses, the preferred one first, or raise OSError.
 
         With `fresh`, wait for the resolver even if there is an earlier answer.
         """
-        if self.known and not fresh and not self.is_done:
+
+        def usable() -> list[str]:
+            return self.known if monotonic_ms() < self.denied_ms + 1000 * denied_keep_s else []
+
+        if usable() and not fresh and not self.is_done:
             with anyio.move_on_after((self._began_ms + _PATIENCE_MS - monotonic_ms()) / 1000):
                 await self._wait()
-        if fresh or not self.known:
+        if fresh or not usable():
             await self._wait()
-        if known := self.known:
+        if known := usable():
             return known
         raise OSError(*self._failure)
 
@@ -62,10 +79,11 @@ class Lookup:
                 self.end(f"cannot connect to host {host!r}: {error}")
                 return
             if error.errno in UNKNOWN_NAME:
-                self.known = []  # Its addresses may belong to somebody else by now.
+                self.denied_ms = min(self.denied_ms, monotonic_ms())
             self.end(*error.args)
         else:
             self.known_ms = monotonic_ms()
+            self.denied_ms = math.inf
             self.end()
 
     def end(self, *failure: object) -> None:
@@ -111,7 +129,9 @@ class Names:
         if not last.is_done:
             return last
         is_recent = monotonic_ms() - last.known_ms < self._keep_ms
-        lookup = name.latest = Lookup(last.known if is_recent else [], last.known_ms)
+        lookup = name.latest = Lookup(
+            last.known if is_recent else [], last.known_ms, last.denied_ms
+        )
         self._start(lookup, host)
         return lookup
 

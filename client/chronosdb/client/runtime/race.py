@@ -36,13 +36,20 @@ class Race(Generic[T, E]):
         self._discard = discard
         self._explain = explain
         self._failures: dict[anyio.Event, E | None] = {}
+        self._scope = anyio.CancelScope()
+        self._final: E | None = None
 
-    async def staggered(self, attempts: Sequence[Attempt[T]]) -> T:
+    def give_up(self, error: E) -> None:
+        """End the race with an attempt's error, without waiting for the other attempts."""
+        self._final = error
+        self._scope.cancel()
+
+    async def staggered(self, attempts: Sequence[Attempt[T]], slow_s: float = _STAGGER_S) -> T:
         """Begin each attempt when the one before has failed or is slow."""
 
         async def plan(start: _Start[T]) -> None:
             for attempt in attempts:
-                with anyio.move_on_after(_STAGGER_S):
+                with anyio.move_on_after(slow_s):
                     await start(attempt).wait()
             for failed in self._failures:
                 await failed.wait()
@@ -91,12 +98,16 @@ class Race(Generic[T, E]):
 
         try:
             async with anyio.create_task_group() as tasks:
+                self._scope = tasks.cancel_scope
                 await plan(start)
                 tasks.cancel_scope.cancel()
             if opened:
                 return opened.pop(0)
-            raise self._explain([error for error in self._failures.values() if error is not None])
+            raise self._final or self._explain(
+                [error for error in self._failures.values() if error is not None]
+            )
         finally:
+            self._final = None
             self._failures.clear()  # Their tracebacks refer to this object.
             with anyio.CancelScope(shield=True):
                 for surplus in opened:

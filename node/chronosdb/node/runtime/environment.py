@@ -21,7 +21,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb import wal
-from chronosdb.client.runtime.names import NODE_NAMES, Names
+from chronosdb.client.runtime.names import DENIED_KEEP_S, NODE_NAMES, Names
 from chronosdb.client.runtime.race import Race
 from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.clock import Clock, system_clock
@@ -145,7 +145,9 @@ class TcpNetwork(Network):
 
     @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        return await open_first(_open_tcp, await NODE_NAMES.look_up(host).addresses(), port)
+        # Peers prove their identity, so a name's former address is safe to try.
+        addresses = await NODE_NAMES.look_up(host).addresses(denied_keep_s=DENIED_KEEP_S)
+        return await open_first(_open_tcp, addresses, port)
 
     @override
     async def resolve(self, host: str) -> list[str]:
