@@ -24,6 +24,7 @@ from chronosdb.raft import (
     NoteDelayedRuns,
     PartitionChange,
     PauseGroup,
+    PauseOverdueSchedule,
     PauseSchedule,
     PlanMoves,
     PutAssignment,
@@ -151,7 +152,9 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(ResumeSchedule, _schedules, st.integers(0, 1_000)),
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
-        st.builds(RewindSchedules, _marks) | st.builds(NoteDelayedRuns, _schedules, st.just((7,))),
+        st.builds(RewindSchedules, _marks)
+        | st.builds(NoteDelayedRuns, _schedules, st.just((7,)))
+        | st.builds(PauseOverdueSchedule, _schedules, st.integers(0, 2**40)),
         st.builds(ResumeRestore) | st.builds(Noop),
         _splits(),
     )

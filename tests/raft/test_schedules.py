@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 
 from chronosdb.raft import (
@@ -10,6 +11,7 @@ from chronosdb.raft import (
     CreateTopic,
     DeleteSchedule,
     DeleteTopic,
+    PauseOverdueSchedule,
     PauseSchedule,
     PutClusterSettings,
     PutSchedule,
@@ -177,3 +179,24 @@ def test_a_moved_schedule_keeps_its_run_from_level_4(level: int, run: tuple[obje
     [row] = schedules.to_plain()
     assert row[9:] == run
     assert Schedules.from_plain([row]).view["s"] == schedules.view["s"]
+
+
+def test_overdue_runs_are_limited_and_survive_a_snapshot():
+    schedules = Schedules()
+    kept = []
+    for number in range(limits.SCHEDULE_OVERDUE_MAX + 1):
+        schedules.apply(PutSchedule("s", "t", b"%d" % number, False, 100), number, 7)
+        kept.append(schedules.apply(PauseOverdueSchedule("s", 200), 99, 7).created)
+    assert kept == [True] * limits.SCHEDULE_OVERDUE_MAX + [False]
+    assert schedules.view["s"].paused
+    loaded = Schedules.from_plain(msgpack.unpackb(msgpack.packb(schedules.to_plain())))
+    assert loaded.view["s"] == schedules.view["s"]
+
+
+def test_overdue_runs_end_with_their_topic():
+    schedules = Schedules()
+    schedules.apply(PutSchedule("s", "t", b"hourly", False, 100), 1, 7)
+    schedules.apply(PauseOverdueSchedule("s", 200), 2, 7)
+    schedules.apply(PutSchedule("s", "u", b"hourly", False, 300), 3, 7)
+    schedules.delete_of_topic("t")
+    assert schedules.view["s"].overdue == ()

@@ -64,3 +64,5 @@ ENTRY_BYTES_MAX = COMMAND_BYTES_MAX + 64
 SNAPSHOT_BYTES_MAX = 256 * 1024 * 1024
 #: More than a schedule can have within its jitter, at one occurrence a second.
 SCHEDULE_DELAYED_MAX = 4096
+#: The pauses of one schedule whose overdue runs can wait at the same time.
+SCHEDULE_OVERDUE_MAX = 16

@@ -40,6 +40,7 @@ COMMANDS: tuple[c.Command, ...] = (
     c.ResumeSchedule("nightly", 6),
     c.AdvanceSchedules({"nightly/5": 7}),
     c.RewindSchedules({"nightly/5": 6}),
+    c.PauseOverdueSchedule("nightly", 9),
     c.NoteDelayedRuns("nightly", (7,)),
     c.RecordRuns({"nightly/5/7": 0}),
     c.DeleteSchedule("nightly"),

@@ -25,9 +25,9 @@ class Tunnel:
 
     async def _dial(self, host, _port):
         if host != "tunnel":
-            return AnyioStream(
-                await (self._stranger.dial() if self._stranger else trio.sleep_forever())
-            )
+            if self._stranger is None:
+                await trio.sleep_forever()
+            return AnyioStream(await self._stranger.dial())
         if self.node is None:
             raise ConnectionRefusedError
         self._streams.append(await self.node.dial())

@@ -129,7 +129,10 @@ async def test_a_worker_falls_silent(clock):
             await start(events)
             await trio.sleep_forever()
 
-    async with standalone(clock, "a") as (node, _), freezable(node, consume) as process:
+    async with (
+        standalone(clock, "a", idle_timeout_ms=60_000) as (node, _),
+        freezable(node, consume) as process,
+    ):
         process.stop()
         await trio.sleep(330)
         assert await counted(node) == {"silent": 1}

@@ -11,7 +11,6 @@ from chronosdb.client import Conflict, InvalidArgument, NotFound
 from chronosdb.node.schedules.schedule import encode_spec
 from chronosdb.wire import messages as m
 from tests.node.schedules.support import PARTITIONS
-from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
 from tests.support.schedule_owner import spec
 
@@ -37,18 +36,6 @@ async def test_stale_runs_expire(db) -> None:
     await trio.sleep(610)
     async with db.consume("t", group="g") as events:
         assert [second(await events.receive(), schedule) for _ in range(2)] == [600, 660]
-
-
-@pytest.mark.long
-async def test_a_pause_warns_of_the_overdue_runs_that_it_skips(clock, caplog) -> None:
-    async with cluster(clock) as nodes, nodes.library(timeout_s=60) as client:
-        await client.create_topic("t", 1, replication=1)
-        await client.schedules.put("s", "t", b"", every=10)
-        await nodes[nodes.any.view.topics["t"].leaders[0]].kill()
-        await trio.sleep(25)
-        await client.schedules.pause("s")
-        assert (await client.schedules.get("s")).paused
-    assert "pausing schedule s skips" in caplog.text
 
 
 @pytest.mark.parametrize("options", [{"expires_after": 0}, {"overlap": "forbid"}])

@@ -47,7 +47,7 @@ _CATCH_UPS: Final = ("all", "latest", "none")
 
 
 class ScheduleWarning(UserWarning):
-    """A schedule is valid, but will not always run at the local times that it suggests."""
+    """A schedule is valid, but will not always run at the times that it or its pause suggests."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message)
@@ -231,13 +231,19 @@ class Schedules:
             more = page.more
 
     async def pause(self, name: str) -> Schedule:
-        """Pause a schedule. Once this returns, none of its events fire until it is resumed.
+        """Pause a schedule. Once this returns, no further run comes due until it is resumed.
+
+        Runs that were due before are still delivered. A `ScheduleWarning` says what the pause could
+        not do because a partition takes no writes.
 
         Raises:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        return await self._schedule(m.PauseSchedule(0, checked, paused=True))
+        reply = await self._cluster.call(m.PauseSchedule(0, checked, paused=True))
+        if reply.warning:
+            warnings.warn(reply.warning, ScheduleWarning, stacklevel=2)
+        return _schedule(reply.schedule)
 
     async def resume(self, name: str) -> Schedule:
         """Resume a paused schedule. Occurrences missed while paused are skipped.

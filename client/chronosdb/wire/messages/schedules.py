@@ -93,7 +93,7 @@ class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
 
     schedule: Schedule
     created: bool = False
-    #: For `PutSchedule`: why the change may be undone later, or empty.
+    #: Why a `PutSchedule` may be undone later, or what a pause could not do. Usually empty.
     warning: str = ""
 
 

@@ -11,6 +11,7 @@ from typing import Final, TypeAlias
 import trio
 
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.schedules.overdue import OverduePlan
 from chronosdb.node.schedules.schedule import LEAD_MS, Plan
 from chronosdb.raft import ScheduleInfo, SortedMap
 from chronosdb.wire.errors import InvalidArgument
@@ -42,6 +43,8 @@ class ScheduleHeap:
         self._waiting: dict[str, int] = {}
         #: The items of `_waiting` by time, and outdated ones.
         self._heap: list[tuple[int, str]] = []
+        #: The oldest overdue runs of each schedule that has some.
+        self._overdue: dict[str, Plan] = {}
 
     async def refresh(self) -> None:
         """Apply the changes of the metadata. Concurrent callers share the work."""
@@ -66,6 +69,9 @@ class ScheduleHeap:
                 await trio.lowlevel.checkpoint()
                 await self.refresh()
         plans = [plan for plan in self._near.values() if plan.is_near(now_ms)]
+        if self._overdue:  # One round can admit only one run of a schedule that forbids overlaps.
+            plans = [p for p in plans if not (p.spec.skip_overlap and p.info.name in self._overdue)]
+            plans += self._overdue.values()
         return sorted(plans, key=lambda plan: plan.next_ms or 0)
 
     def plan(self, name: str, until_ms: int) -> Plan | None:
@@ -82,6 +88,8 @@ class ScheduleHeap:
 
     def wake_ms(self) -> int | None:
         """Return when the scheduler must next publish, if ever."""
+        if self._overdue:
+            return 0
         while self._heap and self._waiting.get(self._heap[0][1]) != self._heap[0][0]:
             heapq.heappop(self._heap)
         times = [plan.wake_ms for plan in self._near.values()]
@@ -89,6 +97,13 @@ class ScheduleHeap:
 
     def _apply(self, before: ScheduleInfo | None, info: ScheduleInfo | None) -> None:
         self._on_change(before, info)
+        if before is not None:
+            self._overdue.pop(before.name, None)
+        if info is not None and info.overdue:
+            try:
+                self._overdue[info.name] = OverduePlan(info, info.overdue[0])
+            except InvalidArgument as error:
+                logger.warning("the overdue runs of schedule %s cannot run: %s", info.name, error)
         if info is None:
             assert before is not None
             self._wait(before.name, None)

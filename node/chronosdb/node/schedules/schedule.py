@@ -118,6 +118,10 @@ class Plan:
             limit=self.limit,
         )
 
+    def passed_ms(self, following: int | None) -> int:  # noqa: ARG002
+        """Return the least progress to record once `following` is next, even without an event."""
+        return 0
+
     def row(self, occurrence: int) -> Row:
         """Build the event to publish for the scheduled time `occurrence`, as one row of a batch."""
         jitter = self.spec.timetable.jitter_ms

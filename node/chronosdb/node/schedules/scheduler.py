@@ -33,6 +33,7 @@ from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.schedules.agenda import STEP, ScheduleHeap
 from chronosdb.node.schedules.leadership import SchedulerLeadership
+from chronosdb.node.schedules.overdue import OverduePlan
 from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.node.schedules.rewinding import rewind
 from chronosdb.node.schedules.schedule import Plan, row_bytes
@@ -63,6 +64,11 @@ class _Job:
     following: int | None
     #: Occurrences up to this one count as done, even without an event.
     skipped: int = 0
+
+    @property
+    def done_ms(self) -> int:
+        """The progress to record once the occurrences are stored, or 0 if there is none."""
+        return max(self.skipped, self.plan.passed_ms(self.following), *self.occurrences[-1:])
 
 
 class Scheduler:
@@ -230,14 +236,19 @@ class Scheduler:
     async def _publish_and_record(self, ready: list[Plan], now_ms: int) -> ChronosError | None:
         """Publish the schedules' upcoming events and record their progress; return any error."""
         allowed = list[Plan]()
+        revoked = list[_Job]()
         errors = list[ChronosError]()
         for plan in ready:
             if self.is_allowed(plan.info):
                 allowed.append(plan)
+            elif isinstance(plan, OverduePlan):
+                text = "schedule %s drops its overdue runs: their owner may no longer publish"
+                logger.warning(text, plan.info.name)
+                revoked.append(_Job(plan, [], None))
             elif not errors:
                 name = plan.info.name
                 errors.append(AuthError(f"the owner of schedule {name!r} may no longer publish"))
-        jobs = await _jobs(allowed, now_ms, _ROUND_BYTES)
+        jobs = revoked + await _jobs(allowed, now_ms, _ROUND_BYTES)
         jobs = await self._without_overlaps(jobs, errors)
         errors += await self._publish(jobs)
         errors += await self._record_progress([job for job in jobs if self._is_stored(job)])
@@ -300,7 +311,7 @@ class Scheduler:
         """Record the schedules' progress in the metadata, and return the error if that fails."""
         for start in range(0, len(jobs), SCHEDULE_MARKS_MAX):
             chunk = jobs[start : start + SCHEDULE_MARKS_MAX]
-            done = ((job.plan.mark, max([job.skipped, *job.occurrences[-1:]])) for job in chunk)
+            done = ((job.plan.mark, job.done_ms) for job in chunk)
             marks = {mark: done_ms for mark, done_ms in done if done_ms}
             try:
                 if marks:

@@ -37,6 +37,7 @@ from chronosdb.raft import (
     Command,
     DeleteSchedule,
     FeatureLevel,
+    PauseOverdueSchedule,
     PauseSchedule,
     PutOwnedSchedule,
     PutSchedule,
@@ -139,10 +140,12 @@ class Schedules:
             return reply
         return msgspec.structs.replace(reply, warning=self._restoration_warning(before))
 
-    async def pause(self, name: str, *, paused: bool, caller: ScheduleCaller | None) -> m.Schedule:
+    async def pause(
+        self, name: str, *, paused: bool, caller: ScheduleCaller | None
+    ) -> m.ScheduleReply:
         """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""
         request = m.PauseSchedule(NO_REQUEST, name, paused)
-        return (await self._on_leader(request, caller, m.ScheduleReply)).schedule
+        return await self._on_leader(request, caller, m.ScheduleReply)
 
     async def delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
         """Delete a schedule and cancel its pending events; raise NotFound if it does not exist."""
@@ -352,20 +355,12 @@ class Schedules:
         self, request: m.PauseSchedule, caller: ScheduleCaller | None
     ) -> m.ScheduleReply:
         name = request.name
+        warning = ""
         async with self.scheduler.change(name):
             self._check_topic(name, caller)
             now_ms = self._env.clock.now_ms()
             if request.paused:
-                # Pausing must work even when the partitions reject publishes.
-                try:
-                    await self.scheduler.publish_overdue(name, now_ms)
-                except ChronosError as error:
-                    logger.warning(
-                        "pausing schedule %s skips any overdue occurrences that are not stored: %s",
-                        name,
-                        error,
-                    )
-                await self._pause_and_cancel(name, now_ms)
+                warning = await self._pause_despite_partitions(name, now_ms)
             else:
                 await self._change(
                     ResumeSchedule(name, now_ms)
@@ -377,7 +372,41 @@ class Schedules:
                 await self._cancel_replaced(name)
                 await self._restore_delayed(name, now_ms)
         self.scheduler.wake()
-        return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)))
+        return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)), warning=warning)
+
+    async def _pause_despite_partitions(self, name: str, now_ms: int) -> str:
+        """Pause a schedule, even if a partition takes no writes. Return a warning, or ""."""
+        warnings = []
+        try:
+            await self.scheduler.publish_overdue(name, now_ms)
+        except ChronosError as error:
+            if why := await self._pause_overdue(name, now_ms):
+                warnings.append(
+                    f"pausing schedule {name} skips its overdue runs that are not stored ({error}),"
+                    f" because {why}; use `trigger` to make up for them"
+                )
+        try:
+            await self._pause_and_cancel(name, now_ms)
+        except ChronosError as error:
+            # The caller's retry outlasts a failover, but would not get the first warning.
+            info = self._info(name)
+            if not (info.paused and (warnings or _is_stuck(info, now_ms))):
+                raise
+            warnings.append(
+                f"schedule {name} is paused, but a partition that takes no writes may still fire the"
+                f" runs that it has stored ({error}); pause again once it is back"
+            )
+        for warning in warnings:
+            logger.warning("%s", warning)
+        return "; ".join(warnings)
+
+    async def _pause_overdue(self, name: str, now_ms: int) -> str:
+        """Pause a schedule and keep its overdue runs for later. If they are not kept, return why."""
+        if self._metadata.view.feature_level < FeatureLevel.V7:
+            return "keeping them needs feature level 7"
+        result = await self._change(PauseOverdueSchedule(name, now_ms))
+        is_safe = result.created or self._info(name).done_ms >= now_ms
+        return "" if is_safe else "the metadata has no room for more of them"
 
     async def _restore_delayed(self, name: str, now_ms: int) -> None:
         """If a schedule has been resumed, bring back the delayed runs that its pause has cancelled."""
@@ -522,6 +551,15 @@ class Schedules:
         return m.Schedule(
             info.name, spec_of(info), info.paused, info.generation, info.put_ms, next_ms, last_ms
         )
+
+
+def _is_stuck(info: ScheduleInfo, now_ms: int) -> bool:
+    """Tell whether a schedule's next event should have been stored `LEAD_MS` ago or earlier.
+
+    What a partition has stored in advance before that time is no longer upcoming.
+    """
+    plan = _plan(info)
+    return plan is not None and plan.next_ms is not None and plan.wake_ms + LEAD_MS <= now_ms
 
 
 def _plan(info: ScheduleInfo) -> Plan | None:

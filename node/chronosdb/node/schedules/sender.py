@@ -157,6 +157,9 @@ def _batches(rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
 
 def _is_unrecorded(message_id: bytes, info: ScheduleInfo) -> bool:
     _, generation, occurrence = message_id.split(b"/")
+    for runs in info.overdue:
+        if runs.generation == int(generation):
+            return int(occurrence) > runs.done_ms
     if int(generation) != info.generation:
         return int(generation) > info.generation  # This node's metadata may lag.
     return not info.paused and int(occurrence) > info.done_ms

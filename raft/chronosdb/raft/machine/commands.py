@@ -287,6 +287,14 @@ class DeleteSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class PauseOverdueSchedule:
+    """Pause a schedule, and keep its unpublished occurrences up to `now_ms` as `OverdueRuns`."""
+
+    name: str
+    now_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class NoteDelayedRuns:
     """Replace the occurrences that a pause has cancelled while their jitter still delayed them."""
 
@@ -417,6 +425,7 @@ ScheduleCommand: TypeAlias = (
     | RewindSchedules
     | RecordRuns
     | NoteDelayedRuns
+    | PauseOverdueSchedule
     | PutOwnedSchedule
     | ResumeOwnedSchedule
 )

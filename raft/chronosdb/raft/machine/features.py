@@ -45,6 +45,7 @@ LEVEL_SETTING: Final = "feature_level"
 COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     **dict.fromkeys(commands.SPLIT_COMMANDS, FeatureLevel.V5),
     commands.PauseGroup: FeatureLevel.V2,
+    commands.PauseOverdueSchedule: FeatureLevel.V7,
     commands.PutOwnedSchedule: FeatureLevel.V1,
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,

@@ -14,6 +14,7 @@ from chronosdb.raft.machine.commands import (
     AdvanceSchedules,
     DeleteSchedule,
     NoteDelayedRuns,
+    PauseOverdueSchedule,
     PauseSchedule,
     PutOwnedSchedule,
     PutSchedule,
@@ -28,7 +29,7 @@ from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import too_many
-from chronosdb.raft.machine.view import ScheduleInfo
+from chronosdb.raft.machine.view import OverdueRuns, ScheduleInfo
 
 
 class Schedules:
@@ -37,14 +38,14 @@ class Schedules:
     def __init__(self, schedules: SortedMap[str, ScheduleInfo] | None = None) -> None:
         self._schedules = schedules or SortedMap()
         #: Invariant: the sum of all definitions' lengths.
-        self._nbytes = sum(len(s.definition) for s in self._schedules.after())
+        self._nbytes = sum(map(_size, self._schedules.after()))
 
     @property
     def view(self) -> SortedMap[str, ScheduleInfo]:
         """The schedules, as an immutable object that each change replaces."""
         return self._schedules
 
-    def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:  # noqa: PLR0911
+    def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:  # noqa: C901, PLR0911
         """Apply the schedule command at log `index`, under the cluster's feature `level`."""
         match command:
             case PutOwnedSchedule() | ResumeOwnedSchedule():
@@ -53,6 +54,8 @@ class Schedules:
                 return self._put(command, index, level)
             case PauseSchedule():
                 return self._pause(command)
+            case PauseOverdueSchedule():
+                return self._pause_overdue(command)
             case ResumeSchedule():
                 return self._resume(command, index)
             case DeleteSchedule():
@@ -71,10 +74,12 @@ class Schedules:
         """Delete all schedules that publish to `topic`, and forget the runs that others left in it."""
         for moved in [s for s in self._schedules.after() if s.run_topic == topic]:
             self._keep(moved._replace(run_id="", run_partition=0, run_topic=""))
+        for late in [s for s in self._schedules.after() if s.overdue]:
+            self._keep(late._replace(overdue=tuple(o for o in late.overdue if o.topic != topic)))
         kept = {s.name: s for s in self._schedules.after() if s.topic != topic}
         if len(kept) < len(self._schedules):
             self._schedules = SortedMap(kept.items())
-            self._nbytes = sum(len(s.definition) for s in kept.values())
+            self._nbytes = sum(map(_size, kept.values()))
 
     def _put(self, c: PutSchedule, index: int, level: int) -> Result:
         problem = _problem(c)
@@ -93,9 +98,8 @@ class Schedules:
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)
         if grown > limits.SCHEDULE_BYTES_TOTAL_MAX:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
-        self._nbytes = grown
         info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
-        info = info._replace(delayed=known.delayed) if known else info
+        info = info._replace(delayed=known.delayed, overdue=known.overdue) if known else info
         if known is not None and known.run_id:
             run_topic = known.run_topic or known.topic
             if run_topic == c.topic or level >= FeatureLevel.V4:
@@ -115,6 +119,23 @@ class Schedules:
         if not known.paused or known.draft:
             self._keep(known._replace(paused=True, draft=False))
         return Result(Status.OK, id=known.generation)
+
+    def _pause_overdue(self, c: PauseOverdueSchedule) -> Result:
+        """Pause a schedule. `created` says that its runs are kept, which the limits may prevent."""
+        s = self._schedules.get(c.name)
+        if (
+            s is None
+            or s.paused
+            or not s.done_ms < c.now_ms <= limits.INTEGER_MAX
+            or len(s.overdue) >= limits.SCHEDULE_OVERDUE_MAX
+            or self._nbytes + len(s.definition) > limits.SCHEDULE_BYTES_TOTAL_MAX
+        ):
+            return self._pause(PauseSchedule(c.name))
+        runs = OverdueRuns(
+            s.topic, s.definition, s.generation, s.put_ms, s.done_ms, s.owner, c.now_ms
+        )
+        self._keep(s._replace(paused=True, overdue=(*s.overdue, runs)))
+        return Result(Status.OK, created=True, id=s.generation)
 
     def _resume(self, c: ResumeSchedule, index: int) -> Result:
         known = self._schedules.get(c.name)
@@ -142,7 +163,7 @@ class Schedules:
         known = self._schedules.get(c.name)
         if known is None:
             return _missing(c.name)
-        self._nbytes -= len(known.definition)
+        self._nbytes -= _size(known)
         self._schedules = self._schedules.without(c.name)
         return Result(Status.OK, id=known.generation)
 
@@ -150,6 +171,9 @@ class Schedules:
         for mark, done_ms in c.marks.items():
             name, _, generation = mark.rpartition("/")
             known = self._schedules.get(name)
+            if known and known.overdue:
+                known = known._replace(overdue=tuple(_advanced(known, generation, done_ms)))
+                self._keep(known)
             # Ignore progress that is outdated or belongs to another generation.
             if known and str(known.generation) == generation and done_ms > known.done_ms:
                 self._keep(known._replace(done_ms=done_ms))
@@ -177,6 +201,8 @@ class Schedules:
         return Result(Status.OK)
 
     def _keep(self, schedule: ScheduleInfo) -> None:
+        known = self._schedules.get(schedule.name)
+        self._nbytes += _size(schedule) - (_size(known) if known else 0)
         self._schedules = self._schedules.with_item(schedule.name, schedule)
 
     def to_plain(self) -> list[Any]:
@@ -193,15 +219,38 @@ class Schedules:
         return cls(SortedMap((row[0], _from_plain(row)) for row in plain))
 
 
+def _size(s: ScheduleInfo) -> int:
+    return len(s.definition) + sum(len(runs.definition) for runs in s.overdue)
+
+
+def _advanced(s: ScheduleInfo, generation: str, done_ms: int) -> Iterator[OverdueRuns]:
+    """Yield the overdue runs that remain once a generation is complete up to `done_ms`."""
+    for runs in s.overdue:
+        if str(runs.generation) != generation:
+            yield runs
+        elif done_ms < runs.until_ms:
+            yield runs._replace(done_ms=max(done_ms, runs.done_ms))
+
+
 def _length(s: ScheduleInfo) -> int:
     """Count the fields of a snapshot row, which ends with the last optional one that is set."""
-    optional = (s.delayed, 13), (s.run_topic, 12), (s.run_id, 11), (s.draft, 9), (s.owner, 8)
+    optional = (
+        (s.overdue, 14),
+        (s.delayed, 13),
+        (s.run_topic, 12),
+        (s.run_id, 11),
+        (s.draft, 9),
+        (s.owner, 8),
+    )
     return next((length for value, length in optional if value), 7)
 
 
 def _from_plain(row: list[Any]) -> ScheduleInfo:
     info = ScheduleInfo(*row)
-    return info._replace(delayed=tuple(info.delayed)) if info.delayed else info
+    if not (info.delayed or info.overdue):
+        return info
+    overdue = tuple(OverdueRuns(*runs) for runs in info.overdue)
+    return info._replace(delayed=tuple(info.delayed), overdue=overdue)
 
 
 def _problem(c: PutSchedule) -> str | None:

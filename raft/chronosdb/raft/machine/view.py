@@ -242,6 +242,21 @@ class NodeInfo:
         return self.state is NodeState.LEFT
 
 
+class OverdueRuns(NamedTuple):
+    """The occurrences in (`done_ms`, `until_ms`], which were due before a pause and are not stored.
+
+    The other fields are those that the schedule had then.
+    """
+
+    topic: str
+    definition: bytes
+    generation: int
+    put_ms: int
+    done_ms: int
+    owner: str
+    until_ms: int
+
+
 class ScheduleInfo(NamedTuple):
     """A recurring schedule with an opaque definition. The fields are in snapshot order."""
 
@@ -267,6 +282,8 @@ class ScheduleInfo(NamedTuple):
     #: The past occurrences whose events a pause has cancelled while their jitter delayed them. A
     #: resume publishes those again that are not due yet. Needs feature level 5.
     delayed: tuple[int, ...] = ()
+    #: The oldest come first. They outlast a resume and an edit. Needs feature level 7.
+    overdue: tuple[OverdueRuns, ...] = ()
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""

@@ -71,7 +71,7 @@ class ScheduleOperations(BaseSession):
         return self._backend.schedules.page(after, partial(self._may, Action.READ, Kind.SCHEDULE))
 
     @operation(Action.ADMINISTER, _schedule, m.PauseSchedule, also=_publish_if_resumed)
-    async def pause_schedule(self, name: str, *, paused: bool) -> m.Schedule:
+    async def pause_schedule(self, name: str, *, paused: bool) -> m.ScheduleReply:
         """Pause or resume a schedule."""
         caller = self._backend.schedule_owners.caller(self.principal, name)
         return await self._backend.schedules.pause(name, paused=paused, caller=caller)

@@ -177,15 +177,18 @@ async def delete_schedule(call: Call, name: Name) -> None:
 @routes.post(_SCHEDULE + "/pause")
 async def pause_schedule(call: Call, name: Name) -> Schedule:
     """Pause a schedule."""
-    schedule = await call.retry(call.session.pause_schedule, name, paused=True)
-    return await _shown(call, schedule, Runs())
+    reply = await call.retry(call.session.pause_schedule, name, paused=True)
+    call.warning = reply.warning.encode("unicode_escape").decode()  # It quotes an error.
+    shown = await _shown(call, reply.schedule, Runs())
+    shown.warning = reply.warning or shown.warning
+    return shown
 
 
 @routes.post(_SCHEDULE + "/resume")
 async def resume_schedule(call: Call, name: Name) -> Schedule:
     """Resume a schedule. Occurrences missed while it was paused are skipped."""
-    schedule = await call.retry(call.session.pause_schedule, name, paused=False)
-    return await _shown(call, schedule, Runs())
+    reply = await call.retry(call.session.pause_schedule, name, paused=False)
+    return await _shown(call, reply.schedule, Runs())
 
 
 @routes.post(_SCHEDULE + "/trigger")
