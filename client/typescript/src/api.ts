@@ -117,7 +117,10 @@ export class Api {
     this.checkOpen();
     const index = this.#choice.current;
     const link = this.#links[index] as Link;
-    const moveOn = () => this.#choice.leave(index);
+    const moveOn = () => {
+      if (this.nodes === 1) link.redial();
+      this.#choice.leave(index);
+    };
     const timer = request.patienceMs ? setTimeout(moveOn, request.patienceMs) : undefined;
     try {
       const reply = await link.exchange(encode(route, request), timeoutMs);

@@ -4,6 +4,10 @@ import { ChronosError, invalid } from "./errors.js";
 import { Link, type TlsOptions } from "./link.js";
 import { checkFields, text, timerMs, type Duration } from "./values.js";
 
+/** A sole URL may be a balancer's. It is tried up to this often, if it hangs up or hangs this long. */
+const FIRST_TRIES = 8;
+const HANG_MS = 500;
+
 export interface ConnectOptions {
   token?: string;
   /** For https:// URLs. Without `ca`, the authorities that Node trusts apply. */
@@ -51,9 +55,10 @@ function checkToken(token: unknown): string | undefined {
  * unreachable.
  */
 async function logIn(api: Api): Promise<void> {
+  const tries = api.nodes === 1 ? FIRST_TRIES : 1;
   let unreached = 0;
   const identity = await api.retry(
-    (attemptMs) => api.once("GET /whoami", {}, attemptMs),
+    (attemptMs) => firstAnswer((signal) => api.once("GET /whoami", { signal }, attemptMs), tries),
     (error) => {
       // A node that responds with an error may still be starting, so keep trying.
       unreached = error.status === undefined ? unreached + 1 : 0;
@@ -65,5 +70,35 @@ async function logIn(api: Api): Promise<void> {
       "auth",
       "the node requires a login: give token, or tls.cert and tls.key",
     );
+  }
+}
+
+/** Make staggered attempts. A response, a refused port or a timeout ends them all. */
+async function firstAnswer<T>(
+  attempt: (signal: AbortSignal) => Promise<T>,
+  tries: number,
+): Promise<T> {
+  const ended = new AbortController();
+  let timer: NodeJS.Timeout | undefined;
+  let begun = 0;
+  let failed = 0;
+  try {
+    return await new Promise<T>((resolve, reject) => {
+      const begin = () => {
+        clearTimeout(timer);
+        if (ended.signal.aborted || begun++ >= tries) return;
+        timer = setTimeout(begin, HANG_MS);
+        attempt(ended.signal).then(resolve, (thrown: unknown) => {
+          const error = thrown as ChronosError;
+          const isLost = error.code === "connection_lost" && error.status === undefined;
+          if (isLost && error.details.sent !== false && ++failed < tries) begin();
+          else reject(error);
+        });
+      };
+      begin();
+    });
+  } finally {
+    clearTimeout(timer);
+    ended.abort();
   }
 }

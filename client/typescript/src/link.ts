@@ -38,6 +38,8 @@ const SHARED_CONNECTIONS = 32;
 const IDLE_MS = 60_000;
 /** After this long without traffic, as in a frozen process, a NAT may have forgotten a connection. */
 const STALE_MS = 10_000;
+/** The least time between two calls of `redial` that take effect. */
+const REDIAL_MS = 1000;
 /** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** A timer that is this late shows that the event loop was blocked. */
@@ -57,11 +59,12 @@ export class Link {
   readonly #dedicated: http.Agent;
   /** On the wall clock, which also counts a suspend. */
   #usedAt = Date.now();
+  #redialledAt = -Infinity;
 
   constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
     this.#url = parseUrl(address);
     const { hostname, port } = urlToHttpOptions(this.#url);
-    this.#address = { hostname, port, lookup: patientLookup() };
+    this.#address = { hostname, port, lookup: patientLookup(this.#url.protocol === "https:") };
     this.#prefix = this.#url.pathname.replace(/(\/api\/v1)?\/?$/, "/api/v1");
     this.#headers = { "content-type": "application/json" };
     if (token !== undefined) this.#headers.authorization = `Bearer ${token}`;
@@ -83,7 +86,7 @@ export class Link {
     { method, target, body, dedicated, signal }: Exchange,
     timeoutMs: number,
   ): Promise<Reply> {
-    this.#dropStale();
+    if (Date.now() - this.#usedAt >= STALE_MS) this.#dropIdle();
     return new Promise((resolve, reject) => {
       const agent = dedicated ? this.#dedicated : this.#shared;
       const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
@@ -134,8 +137,14 @@ export class Link {
     });
   }
 
-  #dropStale(): void {
-    if (Date.now() - this.#usedAt < STALE_MS) return;
+  /** Use new connections after a failure, because a balancer may give them to another node. */
+  redial(): void {
+    if (performance.now() - this.#redialledAt < REDIAL_MS) return;
+    this.#redialledAt = performance.now();
+    this.#dropIdle();
+  }
+
+  #dropIdle(): void {
     for (const agent of [this.#shared, this.#dedicated]) {
       for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
     }

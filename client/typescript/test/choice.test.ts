@@ -6,7 +6,7 @@ import { describe, it, type TestContext } from "node:test";
 import { Choice } from "../src/choice.js";
 import { Link } from "../src/link.js";
 import { patientLookup } from "../src/names.js";
-import { given } from "./support.js";
+import { Cable, client, given, until } from "./support.js";
 
 /** Leave the first of some nodes twice. A frozen one accepts connections, and never responds. */
 async function leaveTwice(t: TestContext, ...states: ("healthy" | "frozen")[]) {
@@ -48,5 +48,41 @@ describe("a host name", () => {
     const hung = t.mock.method(dns, "lookup", () => undefined);
     assert.deepEqual([await ask(), await ask()], ["127.0.0.1", "127.0.0.1"]);
     assert.equal(hung.mock.callCount(), 1);
+  });
+
+  it("keeps its address for a minute after it is said to be unknown", async (t) => {
+    const lookup = patientLookup();
+    const ask = () =>
+      new Promise((resolve) =>
+        lookup("localhost", { family: 4 }, (error, found) => resolve(error?.code ?? found)),
+      );
+    await ask();
+    t.mock.method(dns, "lookup", (_host: string, _options: object, done: (error: object) => void) =>
+      done({ code: "ENOTFOUND" }),
+    );
+    assert.equal(await ask(), "127.0.0.1");
+    const later = performance.now() + 60_000;
+    t.mock.method(performance, "now", () => later);
+    assert.equal(await ask(), "ENOTFOUND");
+  });
+});
+
+describe("a balancer's URL", () => {
+  it("is dialled again if the first node hangs", async (t) => {
+    const cable = await Cable.lay();
+    cable.state = "silent";
+    const connected = client(t, cable.url);
+    await until(() => cable.requests("whoami"));
+    cable.state = "up";
+    await connected;
+  });
+
+  it("gets new connections once one has failed", async (t) => {
+    const cable = await Cable.lay();
+    const db = await client(t, cable.url, { timeout: "3s" });
+    await Promise.all([db.topics(), db.topics(), db.topics()]);
+    cable.forget();
+    await assert.rejects(db.topics());
+    await db.topics();
   });
 });
