@@ -31,7 +31,8 @@ class SlotTask:
     `async_scoped_session` does. With `is_per_call`, it ends after each call.
     """
 
-    def __init__(self, *, is_per_call: bool) -> None:
+    def __init__(self, scope_type: type[CallScope], *, is_per_call: bool) -> None:
+        self.scope_type = scope_type
         self.is_per_call = is_per_call
         #: The worker's task, which waits for this one.
         self.parent = _current_task()
@@ -92,7 +93,7 @@ class AsyncioSlot(Slot):
         self._forget_cancellations()
         self.ends_task = host.is_per_call and self.thread is None
         #: The scope around the calls, with their middleware.
-        self._call = call = CallScope(self._task)
+        self._call = call = host.scope_type(self._task)
         layers = self.invoke
         self.invoke = lambda event: call.run(layers(event))
         #: The scopes around the handler itself, inside any async middleware.
@@ -161,7 +162,7 @@ class AsyncioSlot(Slot):
         if self.cause:
             return await self._refuse()
         task = _current_task()
-        scope = CallScope(task)
+        scope = self._host.scope_type(task)
         with scope.outer, scope.inner:
             self._handler_scopes.add(scope)
             try:

@@ -8,8 +8,10 @@ from itertools import takewhile
 from typing import Any
 
 import anyio
+from typing_extensions import override
 
-from chronosdb.client.runtime.contexts import drive, waiting_frames
+from chronosdb.client.runtime.contexts import drive
+from chronosdb.client.worker import internals
 from chronosdb.client.worker.endings import CAUGHT, CUT_SHORT, RETURNED, WAITED
 from chronosdb.client.worker.slot import UNWIND_S
 
@@ -67,7 +69,7 @@ class CallScope:
         if self.cancel_called:
             return
         self.cancel_called = True
-        waiter = self._task._fut_waiter  # type: ignore[attr-defined]  # noqa: SLF001 - as anyio does
+        waiter = internals.waiter_of(self._task)
         if self._is_exposed() and not (waiter and waiter.done()):
             self._cancel_task()
         self.outer.cancel()
@@ -97,7 +99,7 @@ class CallScope:
             return request
         if self.inner.shield:
             self._is_lingering = anyio.current_effective_deadline() <= self.inner.deadline
-            if self._is_lingering and self._awaits_process(resume.__self__):
+            if self._is_lingering and internals.awaits_process(resume.__self__):
                 self._own_requests += self._task.cancel()
         elif self.outer.cancel_called and (self._is_exposed() or self._ends_group(resume.__self__)):
             self._cancel_task()
@@ -111,11 +113,8 @@ class CallScope:
         self.let_unwind()
 
     def _open_scopes(self) -> list[anyio.CancelScope]:
-        """Return the scopes that the call is in, from `inner` on. anyio has no public way to ask."""
-        scopes: list[Any] = [self.inner]
-        for scope in scopes:
-            scopes += (one for one in scope._child_scopes if one._host_task is self._task)  # noqa: SLF001
-        return scopes
+        """Return the scopes that the call is in, from `inner` on."""
+        return internals.open_scopes(self.inner, self._task)
 
     def _is_exposed(self) -> bool:
         """Tell whether the call is neither shielded nor being cancelled by a scope of its own."""
@@ -126,14 +125,26 @@ class CallScope:
 
         If they have all ended, anyio shields that wait, and the call would go on as if they had finished.
         """
-        names = waiting_frames(call, "anyio").get("TaskGroup.__aexit__", {})
-        if not names or names["exc_val"]:
-            return False
         unshielded = takewhile(lambda scope: not scope.shield, self._open_scopes())
-        return names["self"].cancel_scope in unshielded
+        return internals.ending_group(call) in unshielded
 
-    def _awaits_process(self, call: object) -> bool:
-        """Tell whether a cancelled `anyio.run_process` waits for a repetition to kill its process."""
-        frames = waiting_frames(call, "anyio")
-        error = frames.get("AsyncResource.__aexit__", {}).get("exc_val")
-        return "run_process" in frames and isinstance(error, asyncio.CancelledError)
+
+class PlainScope(CallScope):
+    """Stands in for `CallScope` if that cannot look into anyio and asyncio; see `internals.py`.
+
+    It cancels every `await`, as anyio does. It cannot tell whether a cancelled call has done all of
+    its work, so none counts as finished.
+    """
+
+    @override
+    async def run(self, call: Awaitable[object]) -> object:
+        try:
+            return await call
+        finally:
+            if self.cancel_called:
+                self.ending = max(self.ending, WAITED)
+
+    @override
+    def cancel(self) -> None:
+        self.cancel_called = True
+        self.outer.cancel()

@@ -21,7 +21,9 @@ from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
+from chronosdb.client.worker import internals
 from chronosdb.client.worker.asyncio_slot import AsyncioSlot, SlotTask
+from chronosdb.client.worker.call_scope import CallScope, PlainScope
 from chronosdb.client.worker.consumer import Consumer, WorkerStuck
 from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
@@ -84,6 +86,7 @@ class Supervisor:
         self._db = db
         self._middleware = middleware
         self._on_asyncio = isinstance(current_token().native_token, asyncio.AbstractEventLoop)
+        self._scope_type = CallScope
         self._has_async_middleware = any(map(is_async, middleware))
         # On asyncio, the handler and its middleware unwind one after the other.
         unwinds = 2 if self._on_asyncio and self._has_async_middleware else 1
@@ -127,6 +130,8 @@ class Supervisor:
         """Run the handlers until drained; raise the error of a subscription that failed."""
         self._topics = [handler.topic for handler in handlers]
         with self._outer_scope:
+            if self._on_asyncio and not await internals.are_usable():
+                self._scope_type = PlainScope
             await self._join_and_consume(handlers)
         if self._outer_scope.cancelled_caught:
             log.warning("no node answered in the grace period: events may be delivered again")
@@ -230,7 +235,7 @@ class Supervisor:
         try:
             with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
                 if self._on_asyncio and (self._has_async_middleware or not handler.threaded):
-                    host = SlotTask(is_per_call=self._task_per_call)
+                    host = SlotTask(self._scope_type, is_per_call=self._task_per_call)
                     new_slot = partial(AsyncioSlot, *arguments, host)
                     await host.run(partial(consumer.serve, own, new_slot))
                 else:
