@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -13,6 +14,7 @@ from typing import Final, final
 
 import trio
 
+from chronosdb.client import ScheduleWarning
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import CorruptRecord, LogCorrupt, UnreadableRecord
 from tests.proof.checker import Verdict, check
@@ -38,6 +40,7 @@ from tests.simulation.swarm import SICK_DISK, SLOW_NODE, Swarm, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
+from tests.support import reasons
 from tests.support.seeded_trio import schedule_by
 
 #: The default length of the fault phase, in simulated seconds.
@@ -96,7 +99,10 @@ def run(
     gc.disable()
     schedule_by(seed)
     try:
-        with _capture_errors() as error_log:
+        with (
+            _capture_errors() as error_log,
+            warnings.catch_warnings(action="ignore", category=ScheduleWarning),
+        ):
             config = swarm(seed, nodes, trouble_s)
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
@@ -163,11 +169,16 @@ async def _live(
     async with trio.open_nursery() as nursery:
         world = World(seed, config, clock, trace, nursery)
         trace.say("seed", seed, world.swarm)
+
+        def record(reason: reasons.Reason) -> None:
+            world.recorder.saw("repeat", {"reason": reason.name, "group": reason.group})
+
         try:
-            if config.machines:
-                await domains.scenario(world, trouble_s)
-            else:
-                await (scenario if config.mishaps else _scenario)(world, trouble_s)
+            with reasons.collecting(record, clock.current_time):
+                if config.machines:
+                    await domains.scenario(world, trouble_s)
+                else:
+                    await (scenario if config.mishaps else _scenario)(world, trouble_s)
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             world.violation("".join(format_exception(error)))
         for computer in world.computers:
@@ -181,6 +192,7 @@ async def _scenario(world: World, trouble_s: float) -> None:
     nemesis = Nemesis(world, actors)
     actors += _actors(world, nemesis)
     world.recorder.saw("settings", dict(world.swarm.settings))
+    world.recorder.saw("reading logs")
     await nemesis.begin()
     async with world.connected("founder") as db:
         await db.create_topic(TOPIC, world.swarm.partitions, **world.swarm.topic)

@@ -71,12 +71,12 @@ async def test_a_deletion_drops_them(clock):
 
 
 async def test_a_pause_succeeds_at_once_although_it_cannot_cancel_in_one_partition(clock):
-    async with behind(clock, partitions=3, every=0.2) as (nodes, db, down):
+    async with behind(clock, partitions=2, every=1) as (nodes, db, down):
         with trio.fail_after(1), pytest.warns(ScheduleWarning, match="may still fire"):
             schedule = await db.schedules.pause("s")
         [overdue] = (await nodes.raft_leader()).view.schedules["s"].overdue
         await down.start()
-        assert len(await runs(db, schedule)) == (overdue.until_ms - schedule.put_ts) // 200
+        assert len(await runs(db, schedule)) == (overdue.until_ms - schedule.put_ts) // 1000
 
 
 async def test_a_full_partition_gets_them_once_it_has_room(clock):

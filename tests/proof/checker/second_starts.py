@@ -1,8 +1,13 @@
-"""I27: every second start of an event has a cause, and a change of leader alone is none."""
+"""I27: every second start of an event has a cause, and a change of leader alone is none.
+
+I41: a node or the consumer has logged a reason that fits a cause.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
+from itertools import product
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -19,6 +24,15 @@ _ROUTINE: Final = frozenset({"kill", "startup", "stop", "views", "kill-all", "co
 _RECONNECT_NS: Final = 4000 * _MS
 #: An ack may be too late if it is sent when less than this share of the ack timeout is left.
 _ACK_MARGIN: Final = 0.5
+#: A line that says how many jobs were left out can come this much later.
+_LINE_NS: Final = 12_000 * _MS
+#: The logged reasons that each cause justifies.
+_REASONS: Final = {
+    "failed": {"nacked", "interrupted", "unreported", "lease_lost"},
+    "worker gone": {"interrupted", "crashed", "worker_lost", "silent", "unreported"},
+    "timed out": {"timed_out", "unreported", "lease_lost"},
+    "out of reach": {"worker_lost", "silent", "timed_out", "unreported", "lease_lost"},
+}
 
 
 class _Start(NamedTuple):
@@ -46,8 +60,15 @@ def check_second_starts(case: Case, verdict: Verdict) -> None:
     verdict.judge("I27", "long jobs", len(causes.jobs))
     for i in np.flatnonzero(same).tolist():
         pair = [_Start(*(int(rows[name][at]) for name in _Start._fields)) for at in (i, i + 1)]
-        if cause := causes.of(*pair):
+        if cause := next(causes.of(*pair), None):
             verdict.judge("I27", f"repeats: {cause}", 1)
+            if reason := causes.logged(*pair):
+                verdict.judge("I41", f"repeats: {reason}", 1)
+            elif causes.has_logs:
+                text = (
+                    f"{case.at(rows, i)} position {pair[0].position} ({cause}) has no logged reason"
+                )
+                verdict.violate("I41", text, place(rows, i), place(rows, i + 1))
         else:
             text = (
                 f"{case.at(rows, i)} position {pair[0].position} was started again, although"
@@ -69,9 +90,25 @@ class _Causes:
             self._left[tables.procs.number(one.proc)].append(one.t_ns)
         self._outages = _outages(tables)
         self._steps = [one.t_ns for one in tables.seen("clock") if one.seen["step_ms"]]
+        self.has_logs = any(True for _ in tables.seen("reading logs"))
+        self._lines = defaultdict(list)
+        for one in tables.seen("repeat"):
+            self._lines[one.seen["group"], one.seen["reason"]].append(one.t_ns)
 
-    def of(self, first: _Start, second: _Start) -> str | None:
-        """Return why an event could start a second time, if anything explains it."""
+    def logged(self, first: _Start, second: _Start) -> str | None:
+        """Return a reason that was logged for an event's group in time, and that a cause justifies."""
+        groups = self._tables.groups.all[first.group], None
+        sent_t = first.t - (first.wall - first.sent_ms + self._slack_ms) * _MS
+        for cause in self.of(first, second) if self.has_logs else ():
+            if cause == "reset":
+                return cause
+            for group, reason in product(groups, sorted(_REASONS[cause])):
+                if any(sent_t <= t <= second.t + _LINE_NS for t in self._lines[group, reason]):
+                    return reason
+        return None
+
+    def of(self, first: _Start, second: _Start) -> Iterator[str]:
+        """Yield each cause for which an event could start a second time."""
         sent_ms = min(first.sent_ms, second.sent_ms) - self._slack_ms
         sent_t = first.t - (first.wall - sent_ms) * _MS
         causes = {
@@ -86,7 +123,7 @@ class _Causes:
                 for begin, end, member in self._outages
             ),
         }
-        return next((name for name, applies in causes.items() if applies()), None)
+        return (name for name, applies in causes.items() if applies())
 
     def _by_event(self, kind: str) -> dict[tuple[int, int, int], list[int]]:
         tables = self._tables

@@ -35,6 +35,7 @@ INVARIANTS: Final = {
     "I24": "paused and limited groups keep their limits, and fair keys take turns",
     "I25": "an erased key is not read again, and leaves every disk",
     "I27": "an event starts again only for a cause, and a new leader is none",
+    "I41": "a log line gives a reason for each second start, which its causes justify",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20
