@@ -130,6 +130,14 @@ def test_a_stopped_job_keeps_its_key_until_its_handler_has_ended(kind):
 
 
 @pytest.mark.long
+def test_a_restart_reports_a_webhooks_call_as_interrupted():
+    steps = [*publish(jobs("a", 1, 15)), ("wait", 1), ("restart", 0)]
+    history, findings = trial(Program([Group("g", "shared", (Consumer("webhook"),))], steps))
+    assert findings == []
+    assert [one.name for one in history.reasons] == ["interrupted"]
+
+
+@pytest.mark.long
 def test_a_program_shrinks_to_the_step_that_breaks_a_rule():
     cause = "pause", 7, 1  # There is no such group.
     steps = [*publish(jobs("a", 2)), ("audit",), cause, ("wait", 1), ("update_topic",)]

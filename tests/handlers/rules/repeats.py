@@ -18,18 +18,22 @@ def repeats_have_reasons(view):
     for job, calls in () if "fetch" in view.group.kinds else view.by_job.items():
         for earlier, later in pairwise(calls):
             yield Judged(1)
-            logged = _logged(view, earlier, later)
+            named, unnamed = _logged(view, earlier, later)
             justified = _justified(view, earlier, later)
-            reason = next((name for name in logged if name in justified), None)
-            if reason := reason or _request(view, earlier, later):
+            reasons = [
+                *(name for name in named if name in justified),
+                _request(view, earlier, later),
+                *(f"{name} without an id" for name in unnamed if name in justified),
+            ]
+            if reason := next(filter(None, reasons), None):
                 view.history.judged[REPEATS + reason] += 1
             else:
                 text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
-                yield f"{text}; logged: {logged}, justified: {justified}"
+                yield f"{text}; logged: {named + unnamed}, justified: {justified}"
 
 
 def _logged(view, earlier, later):
-    """Return the reasons in the lines that name a job, or else in those that may stand for it."""
+    """Return the reasons in the lines that name a job, and in those that may stand for it."""
     message_id = view.history.publishes[earlier.job].message_id
     # A frozen process prints its line when it runs again, and a node needs its disk for the ids.
     delays = widened([*earlier.life.stalls, *view.around.outages], _LINE_S, _LINE_S)
@@ -42,7 +46,7 @@ def _logged(view, earlier, later):
         if earlier.start_s <= one.at_s <= until_s + (_LINE_S if one.group else _SUMMARY_S)
     ]
     named = [one.name for one in lines if message_id in one.ids]
-    return named + [one.name for one in lines if not one.is_complete]
+    return named, [one.name for one in lines if not one.is_complete]
 
 
 def _justified(view, earlier, later):

@@ -29,6 +29,7 @@ async def runs(db, schedule):
     """Return the second of each fired run that has the first content."""
     await trio.sleep(6)
     events = [one async for one in db.replay("t") if one.payload == b"old"]
+    events = [one for one in events if (await db.get("t", one.message_id)).state != "cancelled"]
     return sorted(round((one.schedule_ts - schedule.put_ts) / 1000) for one in events)
 
 

@@ -62,9 +62,8 @@ def check_second_starts(case: Case, verdict: Verdict) -> None:
         pair = [_Start(*(int(rows[name][at]) for name in _Start._fields)) for at in (i, i + 1)]
         if cause := next(causes.of(*pair), None):
             verdict.judge("I27", f"repeats: {cause}", 1)
-            if reason := causes.logged(*pair):
-                verdict.judge("I41", f"repeats: {reason}", 1)
-            elif causes.has_logs:
+            verdict.judge("I41", "repeats", int(causes.has_logs))
+            if causes.has_logs and not causes.logged(*pair):
                 text = (
                     f"{case.at(rows, i)} position {pair[0].position} ({cause}) has no logged reason"
                 )

@@ -126,7 +126,7 @@ class CallScope:
         If they have all ended, anyio shields that wait, and the call would go on as if they had finished.
         """
         unshielded = takewhile(lambda scope: not scope.shield, self._open_scopes())
-        return internals.ending_group(call) in unshielded
+        return internals.ending_group(call) in list(unshielded)
 
 
 class PlainScope(CallScope):

@@ -89,6 +89,8 @@ class EndedLoan(Struct, frozen=True, array_like=True):
     reason: Reason = ""
     error: ErrorTrace | None = None
     worker: WorkerInfo | None = None
+    #: The reason for the log of repeats, if `how` is too coarse. Nodes below 0.10.0 ignore this.
+    reported_as: str = ""
 
 
 class LoansEnded(Message, frozen=True, array_like=True, tag=587):

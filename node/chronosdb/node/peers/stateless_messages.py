@@ -91,6 +91,8 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     #: As in `Pull`, and whether an extension also claims the events.
     cooperative: bool = False
     claims: bool = False
+    #: What a nack is reported as, if its job has not failed. Nodes below 0.10.0 ignore this.
+    reported_as: Literal["unstarted", "interrupted"] | None = None
 
 
 class LeasesLost(Message, frozen=True, array_like=True, omit_defaults=True, tag=243):

@@ -22,6 +22,7 @@ from chronosdb.node.broker.router import LOANS, await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering import lent
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.withdrawal import Plan
@@ -134,7 +135,8 @@ class LoanCollector:
         released = []
         for one in answer.ends:
             end = LoanEnd(one.start, one.stop, one.attempt, one.how, one.delay_ms)
-            cause = Cause(one.reason, one.error, worker=one.worker)
+            reported_as = next((why for why in Reason if why == one.reported_as), None)
+            cause = Cause(one.reason, one.error, worker=one.worker, reported_as=reported_as)
             if one.how == "acked":
                 acked.append((one.start, one.stop))
             elif one.how not in _FAILURES:
@@ -268,4 +270,4 @@ def _explained(end: LoanEnd, causes: dict[int, Cause]) -> EndedLoan:
     if end.how not in _FAILURES and end.start not in causes:
         return EndedLoan(*end)
     cause = causes.get(end.start, _UNKNOWN)
-    return EndedLoan(*end, cause.reason, cause.error, cause.worker)
+    return EndedLoan(*end, cause.reason, cause.error, cause.worker, cause.reported_as or "")

@@ -32,6 +32,7 @@ class Settlement(NamedTuple):
     counts: bool = True
     at_least: bool = False
     release: Literal["interrupted"] | None = None
+    reported_as: Literal["unstarted", "interrupted"] | None = None
 
 
 class Leases:

@@ -56,7 +56,9 @@ _PASSED_OVER_MAX: Final = 64
 _PROBES_ONLY: Final = "not sent, because the endpoint is down"
 _KEY_WAITS: Final = "not sent, because the calls for its key keep failing"
 _ACK: Final = Settlement("ack")
-_INTERRUPTED: Final = Settlement("nack", 0, "the webhook's sender stopped", counts=False)
+_INTERRUPTED: Final = Settlement(
+    "nack", 0, "the webhook's sender stopped", counts=False, reported_as="interrupted"
+)
 _STOPPED: Final = Settlement("nack", 0, counts=False, release="interrupted")
 
 
@@ -300,7 +302,7 @@ class WebhookSender:
         if isinstance(result, NotSent):
             self._not_sent(call, str(result), 0)
             # The event is the next probe too, so it arrives as soon as possible.
-            return Settlement("nack", 0, self._last_error, counts=False)
+            return Settlement("nack", 0, self._last_error, counts=False, reported_as="unstarted")
         if isinstance(result, NoResponse):
             return self._unavailable(call, str(result), result, 0)
         return await self._judge(call, result)
@@ -436,7 +438,9 @@ class WebhookSender:
 
 def _put_off(delay_s: float, reason: str) -> Settlement:
     """Return the nack of an event that was not sent. Whole seconds let such nacks share requests."""
-    return Settlement("nack", math.ceil(delay_s) * 1000, reason, counts=False)
+    return Settlement(
+        "nack", math.ceil(delay_s) * 1000, reason, counts=False, reported_as="unstarted"
+    )
 
 
 def _failed_attempt(reason: str, retry_after_s: float) -> Settlement:

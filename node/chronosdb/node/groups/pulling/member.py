@@ -14,6 +14,7 @@ import trio
 from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_least
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, SettleLeases
@@ -178,6 +179,7 @@ class PullMember:
                     final=request.verdict == "dead_letter",
                     counts=request.counts,
                     error=request.error,
+                    reported_as=Reason(request.reported_as) if request.reported_as else None,
                 )
                 return True
             group.extend(member, runs, lease.attempt, request.ms or 0)

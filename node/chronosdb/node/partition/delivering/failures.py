@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
@@ -30,6 +31,8 @@ class Cause(NamedTuple):
     member: Member | None = None
     #: The process that had them, if its member belongs to another partition.
     worker: WorkerInfo | None = None
+    #: The reason to report in place of the usual one: for a webhook's unsent call, or a loan.
+    reported_as: Reason | None = None
 
 
 TIMED_OUT: Final = Cause("ack timeout")

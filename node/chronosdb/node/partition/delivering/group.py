@@ -495,7 +495,8 @@ class Group:
             failures = self._end(reason, cause, held)
         finally:
             self.queue.on_next_attempt = None
-        self._report(repeated, reason, cause)
+        if cause.reported_as is not Reason.UNSTARTED:
+            self._report(repeated, cause.reported_as or reason, cause)
         if departing := self._departing:
             left = {key: one for key, one in departing.items() if self.queue.in_flight(key)}
             self._departing = left or None
@@ -518,7 +519,8 @@ class Group:
                 by_member[lease.member] += ((*run, lease) for run in stopping.gaps(start, stop))
             elif self.borrowed is not None:  # The partition that has the event reports it.
                 worker = member.holder(self.host.partition, start) if member else None
-                self.borrowed.causes |= dict.fromkeys(range(start, stop), Cause(why, worker=worker))
+                passed_on = Cause("", worker=worker, reported_as=why)
+                self.borrowed.causes |= dict.fromkeys(range(start, stop), passed_on)
         for member_id, own in by_member.items():
             member, why = self._holder(member_id, reason, cause)
             if member is None:
@@ -763,6 +765,7 @@ class Group:
         final: bool = False,
         counts: bool = True,
         error: ErrorTrace | None = None,
+        reported_as: Reason | None = None,
         generation: int = 0,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
@@ -779,7 +782,7 @@ class Group:
         now = self.host.clock.instant()
         self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
         self.pool.note_finished(member.id)
-        cause = Cause(reason or "nack", error, counts or final, member)
+        cause = Cause(reason or "nack", error, counts or final, member, reported_as=reported_as)
         if self.borrowed:
             how: LoanEnding = "rejected" if final else "failed" if counts else "postponed"
             end = LoanEnd(position, position + 1, attempt, how, delay_ms)

@@ -21,10 +21,7 @@ from chronosdb.wire.errors import ChronosError
 
 #: Only the parent ends these leases, so they last for a century.
 _LEASE_MS: Final = 100 * 365 * 86_400_000
-_REASONS: Final = {
-    "crashed": (Reason.WORKER_LOST, Reason.SILENT, Reason.EVICTED, Reason.CRASHED),
-    "unstarted": (Reason.UNSTARTED,),
-}
+_REASONS: Final = {"crashed": Reason.WORKER_LOST, "unstarted": Reason.UNSTARTED}
 
 
 def lease_to_parent(group: Group, runs: RunSet) -> None:
@@ -70,15 +67,10 @@ def _requeue(group: Group, ends: Iterable[tuple[LoanEnd, Cause]]) -> None:
     for end, cause in ends:
         for start, stop, attempt in _at_attempt(group, end):
             # No failure results from a crash, because no event is suspected when a group opens.
-            group.end_leases(_reason(end, cause), cause, Held([(start, stop)], attempt))
+            reason = _REASONS.get(end.how, Reason.INTERRUPTED)
+            group.end_leases(reason, cause, Held([(start, stop)], attempt))
     group.settle_stopped()  # A group without members gets no turn.
     group.host.wake()
-
-
-def _reason(end: LoanEnd, cause: Cause) -> Reason:
-    """Return the reason that the parent gives, if it fits the logged end, or else the usual one."""
-    fitting = _REASONS.get(end.how, (Reason.INTERRUPTED, Reason.UNREPORTED))
-    return next((reason for reason in fitting if reason == cause.reason), fitting[0])
 
 
 def _at_attempt(group: Group, end: LoanEnd) -> list[tuple[int, int, int]]:
