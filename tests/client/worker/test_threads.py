@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import gc
+import subprocess
+import sys
 import threading
 import weakref
 from contextlib import nullcontext
+from contextvars import Context
 
 import pytest
 import trio
@@ -16,6 +19,7 @@ from django.core.cache.backends.dummy import DummyCache
 from django.utils.functional import SimpleLazyObject
 
 from chronosdb.client import Worker, shared_threads
+from chronosdb.client.runtime.asgiref_locals import ThreadLocals
 from tests.client.worker.support import run_for, worker_of
 
 
@@ -81,6 +85,57 @@ async def test_a_cache_is_closed_after_each_call(db):
 
     await run_for(1, worker_of(handle), db, 2)
     assert closed == [closed[0]] * 2
+
+
+def test_beside_another_call_a_cache_is_neither_closed_nor_kept():
+    local = Local()
+    own = ThreadLocals({})
+    closed = []
+
+    def call():
+        with own:
+            assert not hasattr(local, "cache")
+            local.cache = DummyCache("", {})
+            local.cache.close = lambda: closed.append(True)
+
+    def other_call():
+        with ThreadLocals({}):
+            Context().run(call)
+            Context().run(call)
+
+    Context().run(other_call)
+    assert closed == []
+
+
+_CHANGED_ASGIREF = """
+import contextvars, inspect, sys, asgiref.local
+exec(inspect.getsource(asgiref.local).replace(*sys.argv[1:]), vars(asgiref.local))
+from django.conf import settings
+from django.core.cache import caches
+from chronosdb.client.runtime.asgiref_locals import ThreadLocals, current_locals
+
+def call():
+    with own:
+        return caches["default"]
+
+settings.configure()
+inherited = caches["default"]
+own = ThreadLocals(current_locals())
+assert inherited not in [contextvars.copy_context().run(call) for _ in range(3)]
+assert caches["default"] is inherited
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("old", "new", "warnings"),
+    [("", "", 0), ('"asgiref.local"', '"x"', 1), ("thread_id", "owner", 1), ("data", "values", 1)],
+)
+def test_a_changed_asgiref_is_reported_once_and_shares_no_cache(old, new, warnings):
+    command = [sys.executable, "-c", _CHANGED_ASGIREF, old, new]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("this version of asgiref") == warnings
 
 
 async def test_a_cache_whose_prefix_a_call_has_changed_is_not_kept(db):

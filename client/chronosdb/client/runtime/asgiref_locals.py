@@ -4,20 +4,24 @@ A `Local` stores its attributes in a context variable, and each call runs in a n
 loop's context. Left alone, threads would share the loop's cache clients, or open new ones in each call.
 
 asgiref has no interface that lists `Local`s. So this module knows the name of their variables, and
-their values: a dict, or in later versions an object with `data` and `thread_id`. It ignores any other.
+their values: a dict, or in later versions an object with `data` and `thread_id`.
+If a trial shows that this has changed, each call creates its own caches.
 """
 
 from __future__ import annotations
 
+import functools
+import logging
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
-from contextvars import ContextVar, copy_context
+from contextlib import contextmanager, suppress
+from contextvars import Context, ContextVar, copy_context
 from copy import copy
+from importlib import import_module
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
-from chronosdb.client.runtime.threads import thread_id
+from chronosdb.client.runtime.threads import new_queue, thread_id
 
 _Attributes: TypeAlias = dict[str, object]
 Locals: TypeAlias = dict[ContextVar[Any], _Attributes]
@@ -30,9 +34,19 @@ _CACHES: Final = "django.core.cache.backends.base"
 #: The attributes of a cache that decide which entries a call reads and writes.
 _settings_of: Final = attrgetter("key_prefix", "version", "key_func", "default_timeout")
 
+_log: Final = logging.getLogger("chronosdb.worker")
+
+#: The threads of this process that are in a call.
+_calling: Final[set[ThreadLocals]] = set()
+#: Holds the one token of `_exclusively`. Unlike a lock, the queue is not replaced by gevent.
+_token: Final = new_queue()
+_token.put(None)
+
 
 def current_locals() -> Locals:
     """Return the attributes of each `Local` in the current context."""
+    if _NAME not in sys.modules or not _is_understood():
+        return {}
     return {variable: attributes for variable, _, attributes in _locals()}
 
 
@@ -49,6 +63,22 @@ class ThreadLocals:
         self._kept: dict[ContextVar[Any], Any] = {}
 
     def __enter__(self) -> None:
+        _calling.add(self)
+        if _NAME in sys.modules:
+            with _exclusively():
+                if _is_understood():
+                    self._lend_caches()
+                else:
+                    _hide_caches()
+
+    def __exit__(self, *_error: object) -> None:
+        _calling.discard(self)
+        if _NAME in sys.modules:
+            with _exclusively():
+                if _is_understood():
+                    self._keep_caches()
+
+    def _lend_caches(self) -> None:
         """Before a call: hide the shared clients in its context, and add the thread's caches."""
         self._inherited = {}
         for variable, storage, attributes in _locals():
@@ -67,8 +97,8 @@ class ThreadLocals:
             of_call = {name: one for name, one in inherited.items() if shared.get(name) is not one}
             variable.set(_storage_like(storage, inherited | _attributes(storage) | of_call))
 
-    def __exit__(self, *_error: object) -> None:
-        """After a call: close its caches, as Django does after a request, and keep them for the next."""
+    def _keep_caches(self) -> None:
+        """After a call: keep those of its caches that the next call can use."""
         self._kept = {}
         for variable, storage, attributes in _locals():
             inherited = self._inherited.get(variable, {})
@@ -83,12 +113,52 @@ class ThreadLocals:
             self._kept = {}
 
 
+@contextmanager
+def _exclusively() -> Iterator[None]:
+    """Keep other calls from starting during a block, which may close caches."""
+    _token.get()
+    try:
+        yield
+    finally:
+        _token.put(None)
+
+
+@functools.cache
+def _is_understood() -> bool:
+    """Tell whether this module can read and replace a `Local`'s attributes. Warn once if not."""
+
+    def trial() -> bool:
+        local = import_module(_NAME).Local()
+        local.value = "old"
+        [(variable, storage, attributes)] = _locals()
+        variable.set(_storage_like(storage, {"value": "new"}))
+        return bool(attributes == {"value": "old"} and local.value == "new")
+
+    with suppress(Exception):
+        if Context().run(trial):
+            return True
+    _log.warning(
+        "this version of asgiref stores a Local in an unknown way, so each call of a `def` handler"
+        " creates its own Django caches, and may not see what async middleware puts into a Local;"
+        " upgrade ChronosDB, or install an earlier asgiref"
+    )
+    return False
+
+
+def _hide_caches() -> None:
+    """Hide the caches that a call has inherited, without using anything of asgiref."""
+    with suppress(Exception):  # Django is not in use.
+        caches = sys.modules["django.core.cache"].caches
+        for alias in caches:
+            with suppress(AttributeError):
+                del caches[alias]
+
+
 def _locals() -> Iterator[tuple[ContextVar[Any], Any, _Attributes]]:
     """Yield the variable, its value and the attributes of each `Local` of the current context."""
-    if _NAME in sys.modules:
-        for variable, storage in copy_context().items():
-            if variable.name == _NAME and isinstance(attributes := _attributes(storage), dict):
-                yield variable, storage, attributes
+    for variable, storage in copy_context().items():
+        if variable.name == _NAME and isinstance(attributes := _attributes(storage), dict):
+            yield variable, storage, attributes
 
 
 def _attributes(storage: Any) -> Any:
@@ -117,12 +187,20 @@ def _is_inherited(value: object, storage: object, *, is_changed: bool) -> bool:
 
 
 def _recycle(alias: str, cache: Any) -> bool:
-    """Close a cache's connections, and tell whether it is still as the project has configured it."""
+    """Close a cache, as Django does after a request, and tell whether the next call can use it.
+
+    Another running call may be using the cache through a module's variable, or may share its pool.
+    The cache is then neither closed nor kept, and its connections end with its last reference.
+    """
     with suppress(Exception):  # The next call then creates a new one.
-        cache.close()
+        base = sys.modules[_CACHES].BaseCache
+        if getattr(cache.close, "__func__", None) is not base.close:
+            if _calling:
+                return False
+            cache.close()
         settings = sys.modules["django.conf"].settings
         options = settings.CACHES.get(alias, {}) if settings.configured else {}
-        return _settings_of(cache) == _settings_of(sys.modules[_CACHES].BaseCache(options))
+        return _settings_of(cache) == _settings_of(base(options))
     return False
 
 
