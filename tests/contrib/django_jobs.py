@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import multiprocessing
 import os
+import shlex
 import signal
+import subprocess
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
@@ -20,6 +23,7 @@ from django.utils import timezone, translation
 from chronosdb.contrib.django import current_event
 from chronosdb.contrib.django.current import RUNNING
 from tests.contrib.django_site import FRAMEWORK
+from tests.support.waiting import blocking_until as until
 
 task = import_module(FRAMEWORK).task
 signals = import_module(f"{FRAMEWORK}.signals")
@@ -166,29 +170,45 @@ def read(path):
 
 
 @task
-def terminate_a_child():
-    context = multiprocessing.get_context("fork")
-    started = context.Event()
-    child = context.Process(target=lambda: started.set() or time.sleep(20))
+def terminate_a_child(folder):
+    began = Path(folder, "began")
+    child = multiprocessing.Process(target=exec, args=(_child_program(began), {}))
     child.start()
-    started.wait()
+    until(began.exists)
     child.terminate()
     child.join()
     return child.exitcode
 
 
-@task
-def convert_in_a_child(folder):
-    """Wait for a forked child, which ends at once if the task has run before."""
-    began = Path(folder, "began")
+def _child_program(began):
+    """Return a program that creates a file, and ends at once only if that has existed."""
     seconds = 0 if began.exists() else 60
-    child = multiprocessing.get_context("fork").Process(
-        target=lambda: began.touch() or time.sleep(seconds)
-    )
-    child.start()
-    child.join()
-    if child.exitcode:
-        raise ChildProcessError(child.exitcode)
+    return f"import time; open({str(began)!r}, 'w').close(); time.sleep({seconds})"
+
+
+@task
+def convert_in_a_child(folder, how):
+    program = _child_program(Path(folder, "began"))
+    if how == "subprocess":
+        subprocess.run([sys.executable, "-c", program], check=True)
+    elif how == "system":
+        assert os.system(shlex.join([sys.executable, "-c", program])) == 0
+    else:
+        with ProcessPoolExecutor(1, multiprocessing.get_context(how)) as pool:
+            pool.submit(exec, program, {}).result()
+
+
+@task
+def fail_between_children(folder):
+    subprocess.run(["true"], check=True)
+    time.sleep(1)
+    hold.func(folder)
+    subprocess.run(["false"], check=True)
+
+
+@task
+def is_connected():
+    return connection.connection is not None or bool(connection.pool and not connection.pool.closed)
 
 
 _trace = ContextVar("trace", default=None)

@@ -18,7 +18,8 @@ import os, sys
 from django.core.management import execute_from_command_line
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
-execute_from_command_line(sys.argv)
+if __name__ == "__main__":
+    execute_from_command_line(sys.argv)
 """
 
 
@@ -28,6 +29,15 @@ def backend(server: str, prefix: str, **options: object) -> dict[str, object]:
         "QUEUES": ["default", "mail: é"],
         "OPTIONS": {"server": server, "prefix": prefix, **options},
     }
+
+
+def database_at(dsn: str) -> dict[str, object]:
+    """Return the entry of DATABASES for the DSN of a test's database."""
+    if dsn.startswith("sqlite"):
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": dsn.removeprefix("sqlite:///")}
+    port, name = dsn.rpartition(":")[2].split("/")
+    address = {"HOST": "127.0.0.1", "PORT": port, "USER": "postgres", "NAME": name}
+    return {"ENGINE": "django.db.backends.postgresql", **address}
 
 
 def settings_of(tasks: dict[str, object], database: dict[str, object]) -> dict[str, object]:

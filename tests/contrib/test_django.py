@@ -24,7 +24,14 @@ from django.utils import timezone
 
 from chronosdb.client import ConnectionLost, sync
 from tests.contrib.conftest import running_node
-from tests.contrib.django_site import FRAMEWORK, backend, set_up_django, settings_of, write_site
+from tests.contrib.django_site import (
+    FRAMEWORK,
+    backend,
+    database_at,
+    set_up_django,
+    settings_of,
+    write_site,
+)
 from tests.process.harness import NodeProcess, free_port
 from tests.process.programs import Program
 from tests.support.soak import soak
@@ -198,8 +205,10 @@ class TestWithOneWorker:
         assert later.return_value == [uses + 1, [settings.LANGUAGE_CODE, settings.TIME_ZONE, None]]
 
     @pytest.mark.usefixtures("worker")
-    def test_a_forked_child_ends_by_sigterm(self, jobs):
-        assert finished(jobs.terminate_a_child.enqueue()).return_value == -signal.SIGTERM
+    def test_a_child_ends_by_sigterm(self, jobs, tmp_path):
+        assert (
+            finished(jobs.terminate_a_child.enqueue(str(tmp_path))).return_value == -signal.SIGTERM
+        )
 
     @pytest.mark.usefixtures("worker")
     def test_a_task_does_not_inherit_a_broken_connection(self, jobs):
@@ -339,9 +348,29 @@ def test_a_task_has_the_projects_script_prefix(jobs, site):
 
 
 @pytest.mark.long
-def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(jobs, site, tmp_path):
+@pytest.mark.parametrize("options", [{}, {"pool": True}])
+def test_the_probe_leaves_a_task_no_connection(jobs, bare, postgresql, options):
+    database = database_at(postgresql) | {"OPTIONS": options}
+    with bare.configured(database, wait_for_databases=["default"]), bare.worker():
+        assert finished(jobs.is_connected.enqueue()).return_value is False
+
+
+@pytest.mark.long
+def test_a_failure_counts_if_the_stop_signal_has_met_no_child(jobs, site, tmp_path):
     with site.worker() as worker:
-        result = jobs.convert_in_a_child.enqueue(str(tmp_path))
+        result = jobs.fail_between_children.enqueue(str(tmp_path))
+        until(lambda: runs_in(tmp_path))
+        os.killpg(worker.process.pid, signal.SIGTERM)
+        until(lambda: "stopping" in worker.output)
+        (tmp_path / "go").touch()
+        assert finished(result).status == "FAILED"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", [None, "subprocess", "forkserver", soak("spawn"), soak("system")])
+def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(jobs, site, tmp_path, how):
+    with site.worker() as worker:
+        result = jobs.convert_in_a_child.enqueue(str(tmp_path), how)
         until((tmp_path / "began").exists)
         os.killpg(worker.process.pid, signal.SIGTERM)
         assert worker.process.wait(20) == 0
@@ -506,9 +535,7 @@ def test_on_commit_enqueues_only_what_commits(jobs, bare, db):
 def test_the_worker_relays_the_outbox(jobs, bare, db, vendor, request):
     database = None
     if vendor == "postgresql":
-        port, name = request.getfixturevalue("postgresql").rpartition(":")[2].split("/")
-        address = {"HOST": "127.0.0.1", "PORT": port, "USER": "postgres", "NAME": name}
-        database = {"ENGINE": "django.db.backends.postgresql", **address}
+        database = database_at(request.getfixturevalue("postgresql"))
     with bare.configured(database, outbox=True):
         with pytest.raises(CommandError, match="migrate"):
             call_command("chronos_worker", verbosity=0)

@@ -83,7 +83,7 @@ def mail():
 
 @task
 def convert():
-    pool = multiprocessing.get_context("fork").Pool(2)
+    pool = multiprocessing.Pool(2)
     sizes = pool.map(abs, [-1, -2, -3])
     pool.close()
     pool.join()

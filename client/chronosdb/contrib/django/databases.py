@@ -29,16 +29,25 @@ def fresh_connections() -> Iterator[None]:
 
 
 def why_unreachable(aliases: Iterable[str]) -> str | None:
-    """Try this thread's connections to some databases. Close the first that fails, and say why."""
+    """Try this thread's connections to some databases. Close the first that fails, and say why.
+
+    This leaves no connection or pool open that was closed, because a task's forks would share it.
+    """
     for alias in aliases:
         connection = connections[alias]
+        if getattr(getattr(connection, "pool", None), "closed", False):
+            connection = unpooled(alias)
+        must_close = connection.connection is None
         try:
             with connection.cursor() as cursor:
                 cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
         except Error as error:
-            with suppress(Error):
-                connection.close()
+            must_close = True
             return f"the database {alias!r} does not answer: {error}"
+        finally:
+            if must_close:
+                with suppress(Error):
+                    connection.close()
     return None
 
 

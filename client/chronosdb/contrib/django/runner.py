@@ -23,6 +23,7 @@ from chronosdb.contrib.django.current import RUNNING
 from chronosdb.contrib.django.database_wait import wait_for_databases
 from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.recurring import DECLARED_BY
+from chronosdb.contrib.django.stop_signal import StopSignal
 from chronosdb.contrib.django.topics import GROUP, occurrence_id
 
 _log: Final = logging.getLogger("chronosdb.worker")
@@ -52,15 +53,9 @@ class Runner:
         self._topics = backend.topics
         self._worker_id = worker_id
         self._running: dict[str, Future[None]] = {}
-        #: Whether the worker has been told to stop by a signal.
-        self.is_signalled = False
-        self._has_forked = False
+        self.stop_signal = StopSignal()
         #: Django sets it for the main thread, and for each request of a web server's thread.
         self._script_prefix = get_script_prefix()
-
-    def note_fork(self) -> None:
-        """Record that this process has forked a child, which the worker's stop signal can kill."""
-        self._has_forked = True
 
     @property
     def busy(self) -> bool:
@@ -168,8 +163,7 @@ class Runner:
         except Interrupted:
             raise  # As after a crash, the result stays RUNNING until the task is repeated.
         except BaseException as error:  # noqa: BLE001 - even SystemExit fails only this task
-            if self.is_signalled and self._has_forked and not has_returned:
-                # A supervisor may have sent its signal to the task's processes too.
+            if not has_returned and self.stop_signal.may_have_broken_task():
                 _log.warning(
                     "task %r failed during the shutdown, and runs again", result.id, exc_info=error
                 )

@@ -179,12 +179,11 @@ def _stopped_by_signals(worker: Worker, runner: Runner) -> AbstractContextManage
     """Stop the worker on SIGTERM or SIGINT. A second signal ends the grace period."""
 
     def stop() -> None:
-        grace_s = 0 if runner.is_signalled else None
-        runner.is_signalled = True
+        grace_s = 0 if runner.stop_signal.has_arrived else None
+        runner.stop_signal.arrive()
         worker.stop(grace_s)
 
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(before=runner.note_fork)
+    runner.stop_signal.watch_children()
     return on_signals(_STOP_SIGNALS, stop, replace=True)
 
 
