@@ -4,182 +4,182 @@ groups:
   - name: chronosdb
     rules:
       - alert: ChronosDBNoMajority
-        expr: avg without (instance, worker) (chronosdb_problem{kind="no_majority"}) > 0.5
+        expr: avg without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="no_majority"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A majority of the voters is unreachable. Run `chronos cluster status` for details."
       - alert: ChronosDBNoMetadataLeader
-        expr: avg without (instance, worker) (chronosdb_problem{kind="no_metadata_leader"}) > 0.5
+        expr: avg without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="no_metadata_leader"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "The metadata has no reachable Raft leader. Run `chronos cluster status` for details."
       - alert: ChronosDBNoLeader
-        expr: avg without (instance, worker) (chronosdb_problem{kind="no_leader"}) > 0.5
+        expr: avg without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="no_leader"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A partition has no serving leader. Run `chronos cluster status` for details."
       - alert: ChronosDBNoQuorum
-        expr: avg without (instance, worker) (chronosdb_problem{kind="no_quorum"}) > 0.5
+        expr: avg without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="no_quorum"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A partition has too few reachable replicas to commit. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskStalled
-        expr: max without (instance, worker) (chronosdb_problem{kind="disk_stalled"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="disk_stalled"}) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A write to a node's disk has not returned. Run `chronos cluster status` for details."
       - alert: ChronosDBPartitionStalled
-        expr: max without (instance, worker) (chronosdb_problem{kind="partition_stalled"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="partition_stalled"}) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A partition has work and commits nothing. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskFull
-        expr: max without (instance, worker) (chronosdb_problem{kind="disk_full"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="disk_full"}) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A node's free space is down to its disk reserve. Run `chronos cluster status` for details."
       - alert: ChronosDBCorruptLog
-        expr: max without (instance, worker) (chronosdb_problem{kind="corrupt_log"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="corrupt_log"}) > 0
         for: 5m
         labels:
           severity: critical
         annotations:
           summary: "A log has corruption that has not been repaired. Run `chronos cluster status` for details."
       - alert: ChronosDBQuarantinedRecords
-        expr: max without (instance, worker) (chronosdb_problem{kind="quarantined_records"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="quarantined_records"}) > 0
         for: 0m
         labels:
           severity: critical
         annotations:
           summary: "A node holds quarantined records. Run `chronos cluster status` for details."
       - alert: ChronosDBCertificateInvalid
-        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_invalid"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="certificate_invalid"}) > 0
         for: 0m
         labels:
           severity: critical
         annotations:
           summary: "A node's TLS certificate is expired or not yet valid. Run `chronos cluster status` for details."
       - alert: ChronosDBNodeDown
-        expr: max without (instance, worker) (chronosdb_problem{kind="node_down"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="node_down"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A node is unreachable or fenced. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskSlow
-        expr: max without (instance, worker) (chronosdb_problem{kind="disk_slow"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="disk_slow"}) > 0
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "A node's disk is far slower than those of its peers. Run `chronos cluster status` for details."
       - alert: ChronosDBNodeUnsteady
-        expr: max without (instance, worker) (chronosdb_problem{kind="node_unsteady"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="node_unsteady"}) > 0
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "A node keeps failing, so its partitions stay with others. Run `chronos cluster status` for details."
       - alert: ChronosDBNodeLate
-        expr: max without (instance, worker) (chronosdb_problem{kind="node_late"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="node_late"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A node keeps delaying events. If it is busy, add workers or nodes; if not, check disks. Run `chronos cluster status` for details."
       - alert: ChronosDBUnderReplicated
-        expr: max without (instance, worker) (chronosdb_problem{kind="under_replicated"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="under_replicated"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A partition has fewer in-sync replicas than configured. Run `chronos cluster status` for details."
       - alert: ChronosDBSingleReplica
-        expr: max without (instance, worker) (chronosdb_problem{kind="single_replica"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="single_replica"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A topic has one replica in a cluster of several nodes. Run `chronos cluster status` for details."
       - alert: ChronosDBSinglePointOfFailure
-        expr: max without (instance, worker) (chronosdb_problem{kind="single_point_of_failure"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="single_point_of_failure"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "The loss of one machine or rack would stop the metadata or a partition. Run `chronos cluster status` for details."
       - alert: ChronosDBLogPinned
-        expr: max without (instance, worker) (chronosdb_problem{kind="log_pinned"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="log_pinned"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A consumer group keeps a log from shrinking to its retention. Run `chronos cluster status` for details."
       - alert: ChronosDBLookAheadFull
-        expr: max without (instance, worker) (chronosdb_problem{kind="look_ahead_full"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="look_ahead_full"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A keyed or fair group has too many waiting events. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskFilling
-        expr: max without (instance, worker) (chronosdb_problem{kind="disk_filling"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="disk_filling"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A disk is nearly full, and a topic has unlimited retention. Run `chronos cluster status` for details."
       - alert: ChronosDBCertificateExpiring
-        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_expiring"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="certificate_expiring"}) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A node's TLS certificate expires soon. Run `chronos cluster status` for details."
       - alert: ChronosDBCertificateNotReloaded
-        expr: max without (instance, worker) (chronosdb_problem{kind="certificate_not_reloaded"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="certificate_not_reloaded"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A node's TLS files have changed but are unusable. Run `chronos cluster status` for details."
       - alert: ChronosDBWebhookStopped
-        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_stopped"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="webhook_stopped"}) > 0
         for: 0m
         labels:
           severity: warning
         annotations:
           summary: "A webhook is blocked, or was paused by a 410 response. Run `chronos cluster status` for details."
       - alert: ChronosDBWebhookDown
-        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_down"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="webhook_down"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "A webhook's endpoint is unavailable. Run `chronos cluster status` for details."
       - alert: ChronosDBWebhookFailing
-        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_failing"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="webhook_failing"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: "All recent calls of a webhook have failed. Run `chronos cluster status` for details."
       - alert: ChronosDBCalendarMismatch
-        expr: max without (instance, worker) (chronosdb_problem{kind="calendar_mismatch"}) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="calendar_mismatch"}) > 0
         for: 1h
         labels:
           severity: warning
@@ -228,21 +228,21 @@ groups:
         annotations:
           summary: "A node's system clock has stepped."
       - alert: ChronosDBNotRedundant
-        expr: max without (instance, worker) (chronosdb_single_point_of_failure) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_single_point_of_failure) > 0
         for: 1h
         labels:
           severity: info
         annotations:
           summary: "The loss of one machine or rack would stop something. `chronos cluster status` names it."
       - alert: ChronosDBTokenExpiring
-        expr: max without (instance, worker) (chronosdb_token_expiring) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_token_expiring) > 0
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "A user's token will soon expire. `chronos cluster status` names the user."
       - alert: ChronosDBScheduleSkipping
-        expr: max without (instance, worker) (chronosdb_schedule_skipping) > 0
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_schedule_skipping) > 0
         for: 1h
         labels:
           severity: warning

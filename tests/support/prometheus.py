@@ -18,12 +18,12 @@ needs_promtool = pytest.mark.skipif(
 _SAMPLE = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
 
 
-def fired(scrapes, interval_s):
+def fired(scrapes, interval_s, file="alerts.yml"):
     """Return the names of the alerts that fire at any time.
 
     Each item of `scrapes` maps the targets to their pages, with None for a scrape that failed.
     """
-    rules = read("configs/alerts.yml")
+    rules = read(f"configs/{file}")
     rounds = [_samples(pages, rules) for pages in scrapes]
     series = [
         {"series": name, "values": " ".join(one.get(name, "stale") for one in rounds)}
@@ -45,15 +45,15 @@ def fired(scrapes, interval_s):
     return names
 
 
-def fired_if_lasting(pages, minutes):
+def fired_if_lasting(pages, minutes, file="alerts.yml"):
     """Return the alerts that fire if the targets go on serving these pages."""
-    return fired([pages] * (minutes + 1), 60)
+    return fired([pages] * (minutes + 1), 60, file)
 
 
 def _samples(pages, rules):
     samples = {}
     for target, page in pages.items():
-        own = f'job="chronosdb",instance="{target}"'
+        own = f'job="chronosdb",instance="{target}",pod="{target}"'
         samples[f"up{{{own}}}"] = str(int(page is not None))
         for name, labels, value in _SAMPLE.findall(page or ""):
             if name in rules:

@@ -72,6 +72,13 @@ async def test_a_late_node(clock):
         assert "NodeLate" in await alerts_of(node, 6)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("reports", "alerts"), [("001", set()), ("011", {"NoMajority"})])
+def test_most_pods_must_agree_that_there_is_no_majority(reports, alerts):
+    pages = (f'chronosdb_problem{{kind="no_majority"}} {one}' for one in reports)
+    assert fired_if_lasting(dict(enumerate(pages)), 5) == alerts
+
+
 async def test_a_full_disk(clock):
     async with topic_broker(clock, **HTTP) as (node, _):
         node.disk.capacity = node.disk.used_bytes

@@ -19,6 +19,12 @@ class Alert(NamedTuple):
     summary: str
 
 
+#: Drops the labels that commonly differ between nodes, and keeps those by which users route alerts.
+_ACROSS_NODES: Final = (
+    "without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name,"
+    " statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash)"
+)
+
 #: A node that is cut off reports these while the others serve, so most nodes must agree.
 _BY_MAJORITY: Final = frozenset(
     {
@@ -75,21 +81,21 @@ _SYMPTOMS: Final = (
     ),
     Alert(
         "NotRedundant",
-        "max without (instance, worker) (chronosdb_single_point_of_failure) > 0",
+        f"max {_ACROSS_NODES} (chronosdb_single_point_of_failure) > 0",
         "info",
         "1h",
         "The loss of one machine or rack would stop something. `chronos cluster status` names it.",
     ),
     Alert(
         "TokenExpiring",
-        "max without (instance, worker) (chronosdb_token_expiring) > 0",
+        f"max {_ACROSS_NODES} (chronosdb_token_expiring) > 0",
         "warning",
         "15m",
         "A user's token will soon expire. `chronos cluster status` names the user.",
     ),
     Alert(
         "ScheduleSkipping",
-        "max without (instance, worker) (chronosdb_schedule_skipping) > 0",
+        f"max {_ACROSS_NODES} (chronosdb_schedule_skipping) > 0",
         "warning",
         "1h",
         "A schedule keeps skipping. `chronos cluster status` names the group that blocks it.",
@@ -128,7 +134,7 @@ def rule_file() -> str:
 
 def _problem_alert(kind: ProblemKind) -> Alert:
     # Every node reports the whole cluster's problems; one alert is enough.
-    reports = f'without (instance, worker) (chronosdb_problem{{kind="{kind.code}"}})'
+    reports = f'{_ACROSS_NODES} (chronosdb_problem{{kind="{kind.code}"}})'
     return Alert(
         kind.name.title().replace("_", ""),
         f"avg {reports} > 0.5" if kind in _BY_MAJORITY else f"max {reports} > 0",
