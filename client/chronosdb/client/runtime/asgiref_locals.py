@@ -17,7 +17,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from copy import copy
-from importlib import import_module
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
@@ -45,7 +44,7 @@ _token.put(None)
 
 def current_locals() -> Locals:
     """Return the attributes of each `Local` in the current context."""
-    if _NAME not in sys.modules or not _is_understood():
+    if not _has_asgiref() or not _is_understood():
         return {}
     return {variable: attributes for variable, _, attributes in _locals()}
 
@@ -64,7 +63,7 @@ class ThreadLocals:
 
     def __enter__(self) -> None:
         _calling.add(self)
-        if _NAME in sys.modules:
+        if _has_asgiref():
             with _exclusively():
                 if _is_understood():
                     self._lend_caches()
@@ -73,7 +72,7 @@ class ThreadLocals:
 
     def __exit__(self, *_error: object) -> None:
         _calling.discard(self)
-        if _NAME in sys.modules:
+        if _has_asgiref():
             with _exclusively():
                 if _is_understood():
                     self._keep_caches()
@@ -123,12 +122,18 @@ def _exclusively() -> Iterator[None]:
         _token.put(None)
 
 
+def _has_asgiref() -> bool:
+    """Tell whether the program has imported asgiref, and no thread is still doing so."""
+    module = sys.modules.get(_NAME)
+    return module is not None and not getattr(module.__spec__, "_initializing", False)
+
+
 @functools.cache
 def _is_understood() -> bool:
     """Tell whether this module can read and replace a `Local`'s attributes. Warn once if not."""
 
     def trial() -> bool:
-        local = import_module(_NAME).Local()
+        local = sys.modules[_NAME].Local()
         local.value = "old"
         [(variable, storage, attributes)] = _locals()
         variable.set(_storage_like(storage, {"value": "new"}))
