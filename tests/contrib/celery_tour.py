@@ -78,7 +78,7 @@ def transactions(db, _topic):
                 record.delay(label)
             end()
     with open_table("sqlite:///sender.db") as table:
-        relay = Relay(db, None)
+        relay = Relay(db)
         while relay.step(table):
             pass
 

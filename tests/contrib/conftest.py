@@ -16,7 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.peers.postgres import Postgres
+from bench.peers.postgres import Postgres, Standby
+from chronosdb.contrib.outbox.dsn import open_table
 from tests.process.harness import free_port
 
 _numbers = count()
@@ -51,11 +52,11 @@ def name() -> str:
 class PostgresqlServer:
     """A server on loopback, which keeps its data when it is restarted."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, primary: PostgresqlServer | None) -> None:
         self.port = free_port()
         self.url = f"postgresql://postgres@127.0.0.1:{self.port}"
         self._home = home
-        self._peer = Postgres(self.port)
+        self._peer = Standby(self.port, primary=primary.port) if primary else Postgres(self.port)
         self._peer.prepare(home)
 
     def start(self) -> None:
@@ -71,13 +72,13 @@ class PostgresqlServer:
 
 
 @contextmanager
-def running_postgresql() -> Iterator[PostgresqlServer]:
+def running_postgresql(standby_of: PostgresqlServer | None = None) -> Iterator[PostgresqlServer]:
     if (reason := Postgres.missing()) and "CHRONOSDB_TEST_POSTGRESQL" not in os.environ:
         pytest.skip(reason)
     # Not under pytest's directory, which the server's user cannot enter.
     with tempfile.TemporaryDirectory() as parent:
         (home := Path(parent, "postgresql")).mkdir()
-        server = PostgresqlServer(home)
+        server = PostgresqlServer(home, standby_of)
         try:
             server.start()
             yield server
@@ -108,3 +109,21 @@ def postgresql(postgresql_server: str, name: str) -> str:
     with psycopg.connect(f"{postgresql_server}/postgres", autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")
     return f"{postgresql_server}/{name}"
+
+
+@pytest.fixture
+def sqlite(tmp_path):
+    (tmp_path / "shop.db").touch()
+    return f"sqlite:///{tmp_path / 'shop.db'}"
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def dsn(request):
+    return request.getfixturevalue(request.param)
+
+
+@pytest.fixture
+def table(dsn):
+    with open_table(dsn) as opened:
+        opened.create()
+        yield opened

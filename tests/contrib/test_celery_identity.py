@@ -65,7 +65,7 @@ def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
     ):
         app.conf.broker_transport_options = {"replace_other_tasks": replaces_any}
         table.create()
-        relay = Relay(db, None)
+        relay = Relay(db)
         for turn in range(10):
             with sql, through_outbox(sql) if rng.random() < 0.5 else nullcontext():
                 for place in range(rng.randint(1, 4)):
@@ -132,7 +132,7 @@ def test_the_relay_looks_up_the_ids_of_a_batch_together(db, name, remind, tmp_pa
             for number in range(20):
                 remind.apply_async(countdown=3600, task_id=f"own-{number % 10}")
         monkeypatch.delattr(SyncClient, "get")
-        relay = Relay(db, None)
+        relay = Relay(db)
         while relay.step(table):
             pass
     assert db.count_pending(f"{name}.celery") == 10
@@ -266,7 +266,7 @@ def test_the_relay_creates_a_queue_as_the_sender_would(server, db, name, tmp_pat
         table.create()
         with sql, through_outbox(sql):
             app.send_task("remind")
-        relay = Relay(db, None)
+        relay = Relay(db)
         while relay.step(table):
             pass
     group = db.group(f"{name}.celery", "celery")

@@ -47,7 +47,7 @@ def frozen():
 def relay_all(address, tmp_path):
     """Relay the rows, and return those that are parked."""
     with connect(address) as db, open_table(f"sqlite:///{tmp_path}/shop.db") as table:
-        relay = Relay(db, None)
+        relay = Relay(db)
         while relay.step(table):
             pass
         return table.parked(10)
@@ -154,7 +154,7 @@ def test_a_relay_without_celery_routes_a_task(sql, frozen, server, name, tmp_pat
         from chronosdb.contrib.outbox.dsn import open_table
         from chronosdb.contrib.outbox.relay import Relay
         with connect(sys.argv[1]) as db, open_table(sys.argv[2]) as table:
-            relay = Relay(db, None)
+            relay = Relay(db)
             while relay.step(table):
                 pass
     """

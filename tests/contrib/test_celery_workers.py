@@ -185,7 +185,7 @@ def test_a_task_commits_with_its_row_through_the_outbox(shop, db, tmp_path):
                 later = offline.send("record", label, countdown=86400, queue="new", priority=3)
             end()
     with open_table(f"sqlite:///{tmp_path / 'shop.db'}") as table:
-        relay = Relay(db, None)
+        relay = Relay(db)
         while relay.step(table):
             pass
     until(lambda: shop.times("committed"))

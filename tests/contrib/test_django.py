@@ -18,11 +18,13 @@ import trio
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import connections, transaction
+from django.db import OperationalError, connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
 from chronosdb.client import ConnectionLost, sync
+from chronosdb.contrib.outbox.sql import adapt
+from chronosdb.contrib.outbox.table import Table
 from tests.contrib.conftest import running_node
 from tests.contrib.django_site import (
     FRAMEWORK,
@@ -32,6 +34,7 @@ from tests.contrib.django_site import (
     settings_of,
     write_site,
 )
+from tests.contrib.outbox_support import drain
 from tests.process.harness import NodeProcess, free_port
 from tests.process.programs import Program
 from tests.support.soak import soak
@@ -575,6 +578,36 @@ anyio.run = run
             assert result.status == "SUCCESSFUL"
 
 
+def test_a_missing_table_names_the_command_that_creates_it(jobs, bare):
+    with bare.configured(outbox=True), pytest.raises(OperationalError, match=r"manage\.py migrate"):
+        jobs.echo.enqueue()
+
+
+@pytest.mark.long
+def test_a_worker_says_once_what_sqlite_needs(jobs, bare):
+    with bare.configured(outbox=True):
+        call_command("migrate", verbosity=0)
+        with bare.worker() as worker:
+            finished(jobs.echo.enqueue())
+            assert worker.output.count("'transaction_mode': 'IMMEDIATE'") == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fair", [True, False], ids=["by the option", "like its main topic"])
+def test_any_relay_creates_a_queue_with_its_layout(jobs, bare, db, fair):
+    if not fair:
+        db.create_topic(f"{bare.prefix}.default")
+        db.create_group(f"{bare.prefix}.default", "django", mode="fair")
+    with bare.configured(outbox=True, fair=fair, partitions=2):
+        call_command("migrate", verbosity=0)
+        result = jobs.echo.using(priority=1).enqueue()
+        drain(db, Table(adapt(connections["default"])))
+    topic = f"{bare.prefix}.default.high"
+    assert db.get(topic, result.id).meta == {}
+    assert db.topic(topic).partitions == 2
+    assert db.group(topic, "django").mode == "fair"
+
+
 def test_check_migrate_and_the_outbox_need_no_node(jobs, bare):
     bare.server = f"127.0.0.1:{free_port()}"
     with bare.configured(outbox=True):
@@ -593,6 +626,7 @@ def test_check_migrate_and_the_outbox_need_no_node(jobs, bare):
         (["--backend", "other"], "--backend other"),
         (["--concurrency", "0"], "concurrency must be"),
         (["--wait", "-1"], "--wait must be"),
+        (["--http", "127.0.0.1:0"], "set 'outbox': True"),
         (["--grace", "soon"], "invalid grace"),
     ],
 )
@@ -754,13 +788,13 @@ def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site)
 
 
 def test_a_relay_creates_the_topics_of_all_back_ends_that_share_its_table(jobs, bare, db):
-    command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
+    relaying = import_module("chronosdb.contrib.django.relaying").relaying
     with bare.configured(outbox=True) as site:
         mail = backend(site.server, f"{site.prefix}-mail", outbox=True)
         with override_settings(TASKS={**settings.TASKS, "mail": mail}):
             call_command("migrate", verbosity=0)
             result = jobs.echo.using(backend="mail").enqueue()
-            with command._relaying(site.backend):
+            with relaying(site.backend):
                 until(lambda: f"{site.prefix}-mail.default" in [one.name for one in db.topics()])
                 until(lambda: db.get(f"{site.prefix}-mail.default", result.id))
             import_module(FRAMEWORK).task_backends["mail"].topics.db.close()

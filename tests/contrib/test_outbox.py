@@ -7,7 +7,7 @@ import random
 import sqlite3
 import time
 from collections import defaultdict
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psycopg
@@ -23,6 +23,7 @@ from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay, _is_refusal
 from chronosdb.contrib.outbox.table import Table
 from tests.contrib.conftest import running_node
+from tests.contrib.outbox_support import committed, connect, drain, make_full, payloads
 from tests.process.harness import NodeProcess, free_port, http_get, now_ms
 from tests.process.programs import Program
 from tests.support.soak import soak
@@ -34,51 +35,6 @@ def db(server, name):
     with sync.connect(server) as client:
         client.create_topic(name)
         yield client
-
-
-@pytest.fixture
-def sqlite(tmp_path):
-    (tmp_path / "shop.db").touch()
-    return f"sqlite:///{tmp_path / 'shop.db'}"
-
-
-@pytest.fixture(params=["sqlite", "postgresql"])
-def dsn(request):
-    return request.getfixturevalue(request.param)
-
-
-@pytest.fixture
-def table(dsn):
-    with open_table(dsn) as opened:
-        opened.create()
-        yield opened
-
-
-def connect(dsn: str):
-    is_sqlite = dsn.startswith("sqlite")
-    return closing(sqlite3.connect(dsn[10:]) if is_sqlite else psycopg.connect(dsn))
-
-
-@contextmanager
-def committed(dsn: str):
-    with connect(dsn) as connection:
-        yield connection
-        connection.commit()
-
-
-def drain(db, table: Table) -> None:
-    relay = Relay(db, None)
-    while relay.step(table):
-        pass
-
-
-def payloads(db, topic: str, count: int = 0) -> list[str]:
-    """Return a topic's payloads in order, once `count` of them have arrived."""
-    deadline = time.monotonic() + 20
-    while True:
-        found = [event.payload.decode() for event in db.replay(topic)]
-        if len(found) >= count or time.monotonic() > deadline:
-            return found
 
 
 @pytest.mark.long
@@ -188,18 +144,12 @@ def test_retry_leaves_a_row_that_the_stamped_batch_cancels(db, dsn, table, name)
 @pytest.mark.long
 @pytest.mark.parametrize("dsn", ["sqlite", soak("postgresql")], indirect=True)
 def test_a_full_topic_holds_up_only_its_own_rows(server, db, dsn, table, name):
-    db.create_topic(full := f"{name}-full", max_pending=1)
-    db.publish(full, b"", message_id="first", after="1d")
-    filler = {"payload": b"x" * 3_000_000, "after": "1d"}
-    for _ in range(3):  # The effects that wait for the topic reach their limit.
-        with db.transaction() as tx:
-            tx.publish(full, **filler)
-            tx.publish(full, **filler)
+    make_full(db, full := f"{name}-full")
     with committed(dsn) as sql:
         outbox.publish(sql, full, "held")
         outbox.publish(sql, name, "free")
     with sync.connect(server, timeout=1) as impatient:
-        relay = Relay(impatient, None)
+        relay = Relay(impatient)
 
         def has_relayed(count):
             with suppress(Timeout):
@@ -264,11 +214,15 @@ def test_a_row_without_a_grant_is_parked_but_a_bad_token_parks_nothing(sqlite, t
             for topic in ("payroll", "orders"):
                 admin.create_topic(topic)
                 outbox.publish(sql, topic, topic)
+            outbox.cancel(sql, "orders", "7")
         issued = admin.auth.create_user("relay", ["publish:orders"])
         with sync.connect(address, token=issued.token) as db:
             drain(db, table)
         assert payloads(admin, "orders", 1) == ["orders"]
-        assert [row.topic for row in table.parked(10)] == ["payroll"]
+        assert [row[1:3] for row in table.parked(10)] == [
+            ("publish", "payroll"),
+            ("cancel", "orders"),
+        ]
         with pytest.raises(AuthError) as refused:
             sync.connect(address, token="wrong")
         assert not _is_refusal(refused.value)

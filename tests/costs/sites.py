@@ -80,7 +80,7 @@ class Site:
         stack.callback(self.jobs.echo.get_backend().topics.db.close)
         self.sql = stack.enter_context(closing(sqlite3.connect(":memory:", isolation_level=None)))
         outbox.create_table(self.sql)
-        self._relay = Relay(self.db, None)
+        self._relay = Relay(self.db)
         self._fill(queues[1:])
 
     def _fill(self, others):

@@ -1320,7 +1320,7 @@ def outbox_rows(site: Site, given: Facts) -> None:
         for name in ("cancelled", "moved", "replaced"):
             db.publish("reminders", b"first", message_id=name, key="k", at=FAR_MS)
         with open_table(f"sqlite:///{site.folder / OUTBOX}") as table:
-            relay = Relay(db, lambda: table)
+            relay = Relay(db)
             outbox.publish(sql, "missing", "p", message_id="parked", at=FAR_MS)
             outbox.reschedule(sql, "missing", "parked", at=FAR_MS + 7)
             while relay.step(table):

@@ -34,6 +34,7 @@ SEAMS = {
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
     "client/chronosdb/client/runtime/threads.py": "the client's threads",
     "client/chronosdb/contrib/celery/runtime.py": "the Celery transport's waits and threads",
+    "client/chronosdb/contrib/outbox/runtime.py": "the outbox relay's deadlines and threads",
     "node/chronosdb/node/runtime/clock.py": "the node's clock",
     "node/chronosdb/node/runtime/driver.py": "the monotonic clock of a real node's event loop",
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",

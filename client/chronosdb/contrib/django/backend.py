@@ -132,7 +132,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             event["key"] = None if key is None else str(key) or None
         announce = partial(framework.signals.task_enqueued.send, type(self), task_result=result)
         if self.config.outbox:
-            outbox.publish(connections[self.config.database], topic, **event)
+            meta = self.topics.creation_header(task.queue_name)
+            outbox.publish(connections[self.config.database], topic, meta=meta, **event)
             self._after_commit(announce)
         elif self.config.on_commit:
             self._after_commit(partial(self.topics.publish, topic, **event))

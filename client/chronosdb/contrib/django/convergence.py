@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from typing import Final, NamedTuple
@@ -20,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from chronosdb.client import AuthError, ChronosError, InvalidArgument, NotFound, Seams
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.recurring import DECLARED_BY, declared, place_in_settings
+from chronosdb.contrib.outbox.runtime import Pause, in_background
 
 _log: Final = logging.getLogger("chronosdb.worker")
 
@@ -85,10 +85,9 @@ class Convergence:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Repeat `step` in a thread."""
-        stop: Future[None] = Future()
 
-        def run() -> None:
-            while not wait([stop], STEP_MS / 1000).done:
+        def run(pause: Pause) -> None:
+            while not pause(STEP_MS / 1000):
                 try:
                     self.step()
                 except (ChronosError, ImproperlyConfigured) as error:
@@ -97,12 +96,8 @@ class Convergence:
                     # If this release were no longer renewed, other workers would delete its schedules.
                     _log.exception("cannot update the recurring tasks, and tries again")
 
-        with ThreadPoolExecutor(1, "chronosdb-schedules") as pool:
-            pool.submit(run)
-            try:
-                yield
-            finally:
-                stop.set_result(None)
+        with in_background(run, "chronosdb-schedules"):
+            yield
 
     def _living(self) -> dict[str, tuple[_AppRelease, int]]:
         """Return the living releases by id, each with the time at which it ends unless renewed."""

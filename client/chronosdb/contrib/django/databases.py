@@ -8,6 +8,8 @@ from typing import Any
 
 from django.db import Error, close_old_connections, connections, reset_queries
 
+from chronosdb.contrib.outbox.deadline import Deadline
+
 
 def is_in_transaction() -> bool:
     """Tell whether this thread has a transaction on any database. This opens no connection."""
@@ -39,9 +41,8 @@ def why_unreachable(aliases: Iterable[str]) -> str | None:
             connection = unpooled(alias)
         must_close = connection.connection is None
         try:
-            with connection.cursor() as cursor:
-                cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
-        except Error as error:
+            _probe(connection)
+        except (Error, TimeoutError) as error:
             must_close = True
             return f"the database {alias!r} does not answer: {error}"
         finally:
@@ -49,6 +50,15 @@ def why_unreachable(aliases: Iterable[str]) -> str | None:
                 with suppress(Error):
                     connection.close()
     return None
+
+
+def _probe(connection: Any) -> None:
+    if connection.vendor == "postgresql":
+        with Deadline().guarding(connection) as sql:
+            sql("SELECT 1")
+    else:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
 
 
 def unpooled(alias: str) -> Any:

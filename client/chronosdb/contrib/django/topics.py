@@ -15,6 +15,7 @@ from django.utils.crypto import get_random_string
 
 from chronosdb.client import AuthError, Conflict, NotFound, sync
 from chronosdb.contrib.django.config import Config
+from chronosdb.contrib.outbox.creation import creation_header
 from chronosdb.contrib.queue_layout import Layout
 
 GROUP: Final = "django"
@@ -81,6 +82,10 @@ class Topics:
                 layout = layout.like_queue(self.db, topic, self.of(self._queue_of(topic), 0), GROUP)
                 self.modes[topic] = layout.create_group(self.db, topic, GROUP)
         self._created.add(topic)
+
+    def creation_header(self, queue: str) -> dict[str, str]:
+        """Return the header with which any relay creates a queue's topic as `create` would."""
+        return creation_header(GROUP, _KEPT_MS, self._layouts.of(queue))
 
     def publish(self, topic: str, **event: Any) -> None:
         """Publish to a topic, which is created first, and again if somebody has deleted it."""

@@ -5,13 +5,20 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from chronosdb.client import InvalidArgument, check_reuse, prepare_event
-from chronosdb.contrib.outbox.sql import adapt
-from chronosdb.contrib.outbox.table import UNTIL_STARTED, Table, Verb
+from chronosdb.contrib.outbox.sql import adapt, is_offline
+from chronosdb.contrib.outbox.table import UNTIL_STARTED, Table, Verb, schema
 
 
-def create_table(connection: object) -> None:
-    """Create the table `chronos_outbox` unless it exists, as a migration would. Does not commit."""
-    Table(adapt(connection)).create()
+def create_table(connection: Any) -> None:
+    """Create the table `chronos_outbox` unless it exists, as a migration would. Does not commit.
+
+    In Alembic, pass `op.get_bind()`, which also works with `upgrade --sql`.
+    """
+    if is_offline(connection):
+        for statement in schema(connection.dialect.name):
+            connection.execute(statement)
+    else:
+        Table(adapt(connection)).create()
 
 
 def publish(

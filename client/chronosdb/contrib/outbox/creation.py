@@ -12,6 +12,7 @@ from chronosdb.contrib.queue_layout import Layout
 
 _HEADER: Final = "chronosdb.outbox.create"
 _VALUE: Final = re.compile(r"(\S*) (\d{1,19})(?: ([01]) (\d{1,4}))?")
+_DJANGO_BAND: Final = re.compile(r"\.(high|low)$")
 
 
 def creation_header(group: str, retention_ms: int, layout: Layout) -> dict[str, str]:
@@ -41,6 +42,8 @@ def create_topic(db: SyncClient, topic: str, event: Event) -> bool:
             topic, layout.partitions, retention_ms=int(retention), dedup_window_ms=int(retention)
         )
     with suppress(AuthError, NotFound):  # Without a group, retention would not wait for a worker.
+        if group == "django":
+            layout = layout.like_queue(db, topic, _DJANGO_BAND.sub("", topic), group)
         layout.create_group(db, topic, group)
     return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from chronosdb.contrib.outbox.table import Table
 #: SQLAlchemy's URLs may name a driver after the scheme.
 _URL: Final = re.compile(r"(?P<scheme>\w+)(?:\+\w+)?://(?P<rest>.*)", re.DOTALL)
 #: Used unless the DSN sets them. With these, a dead server is noticed within half a minute.
-_LIBPQ_DEFAULTS: Final = {
+LIBPQ_DEFAULTS: Final = {
     "connect_timeout": 10,
     "keepalives_idle": 15,
     "keepalives_interval": 5,
@@ -35,6 +35,12 @@ class SqlError(Exception):
 
 @contextmanager
 def open_table(dsn: str) -> Iterator[Table]:
+    """Open the outbox of a database; see `connect`."""
+    with connect(dsn) as connection:
+        yield Table(adapt(connection))
+
+
+def connect(dsn: str) -> AbstractContextManager[object]:
     """Connect in autocommit mode. No error repeats the DSN, which may hold a password.
 
     Raises:
@@ -43,15 +49,12 @@ def open_table(dsn: str) -> Iterator[Table]:
     """
     url = _URL.fullmatch(dsn)
     if url is None and "=" in dsn:
-        opened = _postgresql(dsn)
-    elif url and url["scheme"] in {"postgresql", "postgres"}:
-        opened = _postgresql(f"postgresql://{url['rest']}")
-    elif url and url["scheme"] == "sqlite" and len(url["rest"]) > 1 and url["rest"][0] == "/":
-        opened = _sqlite(Path(url["rest"][1:]).absolute())
-    else:
-        raise InvalidArgument(_USAGE)
-    with opened as connection:
-        yield Table(adapt(connection))
+        return _postgresql(dsn)
+    if url and url["scheme"] in {"postgresql", "postgres"}:
+        return _postgresql(f"postgresql://{url['rest']}")
+    if url and url["scheme"] == "sqlite" and len(url["rest"]) > 1 and url["rest"][0] == "/":
+        return _sqlite(Path(url["rest"][1:]).absolute())
+    raise InvalidArgument(_USAGE)
 
 
 @contextmanager
@@ -64,7 +67,7 @@ def _postgresql(dsn: str) -> Iterator[object]:
             "PostgreSQL needs the `outbox` extra: pip install 'psycopg[binary]'"
         ) from None
     try:
-        options: dict[str, Any] = {**_LIBPQ_DEFAULTS, **psycopg.conninfo.conninfo_to_dict(dsn)}
+        options: dict[str, Any] = {**LIBPQ_DEFAULTS, **psycopg.conninfo.conninfo_to_dict(dsn)}
     except psycopg.ProgrammingError:
         raise InvalidArgument(_USAGE) from None
     try:

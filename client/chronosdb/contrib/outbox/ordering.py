@@ -34,7 +34,8 @@ def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
         earlier = [one for one in others if one.id < row.id and _concerns(row, one)]
         if all(_supersedes(row, one) for one in earlier):
             found.obsolete.extend(earlier)
-            others[:] = [one for one in others if one not in earlier]
+            gone = {one.id for one in earlier}
+            others[:] = [one for one in others if one.id not in gone]
         else:
             found.behind[row.id] = earlier[0].id
             others.append(Earlier(row.id, row.verb, row.topic, row.message_id, row.key))
@@ -46,10 +47,10 @@ def _supersedes(row: Row, earlier: Earlier) -> bool:
 
     A cancel or a replace always does, and so does a row with the same verb.
     """
-    return _action(row.verb) in {"cancel", "replace", _action(earlier.verb)}
+    return action_of(row.verb) in {"cancel", "replace", action_of(earlier.verb)}
 
 
-def _action(verb: str) -> str:
+def action_of(verb: str) -> str:
     """Return a verb without its options."""
     return verb.removesuffix(UNTIL_STARTED).partition(" ")[0]
 

@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
 from functools import partial
 from importlib import import_module
-from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from chronosdb.client import (
@@ -30,28 +28,34 @@ from chronosdb.client import (
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.outbox.celery_tasks import CeleryTasks
 from chronosdb.contrib.outbox.creation import create_topic, without_header
-from chronosdb.contrib.outbox.ordering import order
+from chronosdb.contrib.outbox.ordering import action_of, order
+from chronosdb.contrib.outbox.reader import Held, Reader
 from chronosdb.contrib.outbox.table import UNTIL_STARTED, Row, Table
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.outbox")
 
-POLL_S: Final = 0.1
 _BATCH_ROWS: Final = 1000
-_RETRY_MAX_S: Final = 5.0
 #: How long the rows for a full topic are *held* before the next try, and the timeout of that try.
 _HOLD_MS: Final = 5000
 PROBE_TIMEOUT_S: Final = 0.25
 #: The verb of each row that goes to an exchange, with the verb of the copies that it is routed to.
 _ROUTED_VERBS: Final = {"route": "publish", "route replace": "replace"}
+#: The grants that a row needs on its own topic.
+_GRANTS: Final = {
+    "publish": ("publish",),
+    "keep": ("publish",),
+    "replace": ("publish", "change"),
+    "cancel": ("change",),
+    "reschedule": ("change",),
+}
 
 
 class Relay:
-    """Relays one table. On PostgreSQL, several relays take turns.
+    """Relays one table, a step at a time. On PostgreSQL, several relays take turns.
 
     Args:
         db: The client. Every relay of a table must be the same user, because ids are per user.
-        open_table: Opens a connection in autocommit mode; called again after an error.
         prepare: Called with each topic of a batch before it is sent.
         probe: A client of the same user with `PROBE_TIMEOUT_S`, so that trying a full topic again
             does not hold up the others for the timeout of `db`.
@@ -60,8 +64,7 @@ class Relay:
     def __init__(
         self,
         db: SyncClient,
-        open_table: Callable[[], AbstractContextManager[Table]],
-        prepare: Callable[[str], None] = lambda _topic: None,
+        prepare: Callable[[str], None] | None = None,
         probe: SyncClient | None = None,
     ) -> None:
         self._db = db
@@ -74,74 +77,51 @@ class Relay:
         self._topics: set[str] = set()
         self._tasks = CeleryTasks(db)
         self._now_ms = Seams().now_ms
-        self._open_table = open_table
-        self._prepare = prepare
+        self._prepare = prepare or (lambda _topic: None)
         #: The most rows in the next batch. Each refusal halves it, until the bad row is alone, and
         #: each success doubles it.
         self._limit = _BATCH_ROWS
-        #: A queue, because its `put` is safe in a signal handler.
-        self._stop: SimpleQueue[None] = SimpleQueue()
+        self.reader = Reader()
         self.relayed = 0
-
-    def stop(self) -> None:
-        """Make `run` return after the current batch. Safe in any thread or signal handler."""
-        self._stop.put(None)
-
-    def run(self, poll_s: float = POLL_S) -> None:
-        """Relay until `stop` is called. Outages of either database are logged and waited out."""
-        failures = 0
-        while True:
-            try:
-                with self._open_table() as table:
-                    while True:
-                        busy = self.step(table)
-                        if failures:
-                            failures = 0
-                            log.warning("the outbox relay works again")
-                        if self._wait(0 if busy else poll_s):
-                            return
-            except Exception as error:  # noqa: BLE001 - each SQL driver has its own classes
-                failures += 1
-                delay_s = min(POLL_S * 2 ** min(failures, 10), _RETRY_MAX_S)
-                log.error("the outbox relay failed, and tries again in %g s: %r", delay_s, error)  # noqa: TRY400
-                if self._wait(delay_s):
-                    return
 
     def step(self, table: Table) -> bool:
         """Send the stamped batch and stamp the next. Return False if there was nothing to do."""
-        if not table.has_work(self._held()):
+        if not self.reader.has_work(table, self._held()):
             return False
         with table.turn() as mine:
             if mine:
-                if rows := table.stamped():
-                    self._settle(table, rows)
-                table.stamp(f"outbox-{Seams().random_bytes(16).hex()}", self._limit, self._held())
+                rows = self.reader.stamped(table, self._held())
+                if not rows or self._settle(table, rows):
+                    name = f"outbox-{Seams().random_bytes(16).hex()}"
+                    self.reader.stamp(table, name, self._limit, self._held())
             return mine
 
-    def _held(self) -> list[str]:
+    def _held(self) -> Held:
         """Return the full topics whose rows must still wait."""
         now_ms = self._now_ms()
         # The upper bound ends a hold when the clock is set back.
-        return [one for one, ms in self._held_until_ms.items() if now_ms < ms <= now_ms + _HOLD_MS]
+        return frozenset(
+            one for one, ms in self._held_until_ms.items() if now_ms < ms <= now_ms + _HOLD_MS
+        )
 
-    def _settle(self, table: Table, stamped: Sequence[Row]) -> None:
+    def _settle(self, table: Table, stamped: Sequence[Row]) -> bool:
         """Send the stamped batch and delete its rows, or deal with its refusal.
 
-        Rows that must follow a parked row are first parked behind it.
+        Rows that must follow a parked row are first parked behind it. Return False if rows are
+        still stamped, to be sent again.
         """
         batch = stamped[0].batch
-        behind, obsolete = order(stamped, table.parked_before(stamped[-1].id))
+        behind, obsolete = order(stamped, self.reader.parked_like(table, stamped, self._held()))
         for row_id, earlier_id in behind.items():
             table.park(
-                row_id, f"it follows the parked row {earlier_id}, which is for the same event"
+                [row_id], f"it follows the parked row {earlier_id}, which is for the same event"
             )
             log.warning("outbox row %d is parked behind row %d", row_id, earlier_id)
         rows = [row for row in stamped if row.id not in behind]
         try:
             self._send(batch, rows)
         except ChronosError as error:
-            self._refused(table, rows, error)
-            return
+            return self._refused(table, rows, error)
         for one in obsolete:
             table.discard(one.id)
             log.warning(
@@ -150,13 +130,14 @@ class Relay:
         table.delete(batch)
         self.relayed += len(rows)
         self._limit = min(2 * self._limit, _BATCH_ROWS)
+        return True
 
-    def _refused(self, table: Table, rows: Sequence[Row], error: ChronosError) -> None:
-        """Handle the failure of a batch.
+    def _refused(self, table: Table, rows: Sequence[Row], error: ChronosError) -> bool:
+        """Handle the failure of a batch, and return False if rows are still stamped.
 
-        If a topic is full, its rows are held. If a row was refused, the batch is halved until that
-        row is alone, and then it is parked. Any other error is raised, so that the batch is sent
-        again.
+        If a topic is full, its rows are held. If a topic or a grant is missing, the rows that need
+        it are parked. If some other row was refused, the batch is halved until that row is alone,
+        and then it is parked. Any other error is raised, so that the batch is sent again.
         """
         batch = rows[0].batch
         if (topic := _full_topic(error)) is not None:
@@ -174,13 +155,17 @@ class Relay:
             # Somebody may have deleted one of those topics. Create them again when the batch is
             # next sent.
             self._created.clear()
+            return False
+        elif refused := [row.id for row in rows if _is_about(error, row)]:
+            _park(table, refused, error)
+            return len(refused) == len(rows)
         elif len(rows) > 1:
             self._limit = len(rows) // 2
             table.unstamp(batch)
         else:
             self._limit = 1
-            table.unstamp(batch, error.message.replace("\0", "\N{REPLACEMENT CHARACTER}"))
-            log.warning("outbox row %d is parked: %r", rows[0].id, error.message)
+            _park(table, [rows[0].id], error)
+        return True
 
     def _send(self, batch: str, rows: Sequence[Row]) -> None:
         """Commit a batch. If one of its topics was full, try first with the short timeout."""
@@ -226,12 +211,19 @@ class Relay:
                 events.append((row._replace(topic=topic, verb=_ROUTED_VERBS[row.verb]), event))
         return events
 
-    def _wait(self, seconds: float) -> bool:
-        """Wait, and return whether the relay was told to stop."""
-        with suppress(Empty):
-            self._stop.get(timeout=seconds)
-            return True
-        return False
+
+def _park(table: Table, ids: Sequence[int], error: ChronosError) -> None:
+    table.park(ids, error.message)
+    more = f", with {len(ids) - 1} more" if len(ids) > 1 else ""
+    log.warning("outbox row %d is parked%s: %r", ids[0], more, error.message)
+
+
+def _is_about(error: ChronosError, row: Row) -> bool:
+    """Tell whether a refusal names a topic or a grant that a row needs."""
+    grants = _GRANTS.get(action_of(row.verb), ())
+    if isinstance(error, NotFound):  # Only the message names the topic.
+        return bool(grants) and error.message.startswith(f"there is no topic {row.topic!r}")
+    return error.details.get("needs") in [f"{grant}:{row.topic}" for grant in grants]
 
 
 def _add(tx: Transaction, row: Row, event: Event) -> None:

@@ -26,14 +26,16 @@ class Sql:
 
     dialect: str
     _paramstyle: str
-    _execute: Callable[[str, tuple[object, ...]], Rows]
+    execute: Callable[[str, tuple[object, ...]], Rows]
+    #: How the users of this kind of connection create the outbox.
+    creator: str = "`chronos outbox init` or `outbox.create_table`"
 
     def __call__(self, statement: str, *values: object) -> Rows:
         """Run a statement with a `?` for each value, and return its rows."""
         first, *rest = statement.split("?")
         mark = _PLACEHOLDERS[self._paramstyle]
         text = first + "".join(mark.format(n) + part for n, part in enumerate(rest, 1))
-        return self._execute(text, values)
+        return self.execute(text, values)
 
 
 def adapt(connection: Any) -> Sql:
@@ -43,9 +45,19 @@ def adapt(connection: Any) -> Sql:
         TypeError: it is asynchronous, of an unknown kind, or for another database.
     """
     sql = _recognize(connection)
-    if sql.dialect not in DIALECTS:
-        raise TypeError(f"the outbox supports PostgreSQL and SQLite, not {sql.dialect}")
+    check_dialect(sql.dialect)
     return sql
+
+
+def check_dialect(name: str) -> None:
+    """Raise TypeError unless the outbox supports a kind of database."""
+    if name not in DIALECTS:
+        raise TypeError(f"the outbox supports PostgreSQL and SQLite, not {name}")
+
+
+def is_offline(connection: object) -> bool:
+    """Tell whether a connection only prints its statements, as under `alembic upgrade --sql`."""
+    return type(connection).__name__ == "MockConnection"
 
 
 def _recognize(connection: Any) -> Sql:
@@ -58,7 +70,8 @@ def _recognize(connection: Any) -> Sql:
     if isinstance(connection, sqlite3.Connection):
         return Sql("sqlite", "qmark", partial(_with_cursor, connection))
     if hasattr(connection, "vendor"):  # Django
-        return Sql(connection.vendor, "format", partial(_with_cursor, connection))
+        creator = "`manage.py migrate` if TASKS has the option 'outbox', or `chronos outbox init`"
+        return Sql(connection.vendor, "format", partial(_with_cursor, connection), creator)
     if hasattr(getattr(connection, "info", None), "backend_pid"):  # psycopg 2 and 3
         return Sql("postgresql", "format", partial(_with_cursor, connection))
     if hasattr(connection, "get_bind"):  # A SQLAlchemy session

@@ -2,18 +2,27 @@
 
 A row is *waiting* until the relay *stamps* it with a batch id. It is deleted once that batch has
 been committed in ChronosDB, or *parked* with an error if ChronosDB refuses it.
+
+The table is nearly empty one minute and huge the next, so its statistics mislead the planner. The
+relay's statements therefore have no joins, and each names the ids that it reads; see `reader`.
 """
+
+# Only integers and constants are formatted into the statements.
+# ruff: noqa: S608
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+import re
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from chronosdb.client import Event, InvalidArgument, Seams
-from chronosdb.contrib.outbox.sql import Sql
+from chronosdb.contrib.outbox.sql import Sql, check_dialect
 
 #: "publish", "replace", "keep", "cancel", "reschedule", or "replace" with a `max_wait`: "replace 50ms".
 #: With `until="started"`, the verb ends with UNTIL_STARTED. A Celery task for an exchange can have
@@ -49,19 +58,36 @@ _SCHEMA: Final = (
     "CREATE INDEX IF NOT EXISTS chronos_outbox_waiting ON chronos_outbox (id) WHERE error IS NULL",
     "CREATE INDEX IF NOT EXISTS chronos_outbox_batch ON chronos_outbox (id) WHERE batch IS NOT NULL",
 )
-_STAMP: Final = """
-    UPDATE chronos_outbox SET batch = ?
-    WHERE NOT EXISTS (SELECT 1 FROM chronos_outbox WHERE batch IS NOT NULL) AND id IN (
-        SELECT id FROM (
-            SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM (
-                SELECT id, COALESCE(LENGTH(key), 0) + LENGTH(meta) + LENGTH(payload) AS size
-                FROM chronos_outbox WHERE error IS NULL{others} ORDER BY id LIMIT ?
-            ) AS oldest
-        ) AS summed WHERE earlier < ?
-    )"""
-_HAS_STAMPED: Final = (
-    "message_id IN (SELECT message_id FROM chronos_outbox WHERE batch IS NOT NULL)"
+#: These free the turn of a relay that is frozen or cut off, and leave no abandoned session waiting.
+_TIMEOUTS: Final = {
+    "idle_in_transaction_session_timeout": "40s",
+    "tcp_user_timeout": "30s",
+    "lock_timeout": "10s",
+}
+#: These leave the planner only the walk along an index, which can stop at a LIMIT.
+_BY_INDEX: Final = dict.fromkeys(
+    ("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off"
 )
+_SEQUENCE: Final = "pg_get_serial_sequence('chronos_outbox', 'id')::regclass"
+#: A transaction locks the sequence before it takes an id, and keeps that lock until it ends.
+_WRITERS: Final = f"""
+    SELECT array_agg(transactionid::text::bigint)
+        FILTER (WHERE locktype = 'transactionid' AND mode = 'ExclusiveLock')
+    FROM pg_locks GROUP BY virtualtransaction HAVING bool_or(
+        relation = (SELECT {_SEQUENCE}) AND mode = 'RowExclusiveLock'
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    )"""
+_TABLES: Final = """
+    SELECT format(?::text, current_database(), relnamespace::regnamespace) FROM pg_class
+    WHERE relname = 'chronos_outbox' AND relkind IN ('r', 'p')
+        AND oid {relation} to_regclass('chronos_outbox')
+    ORDER BY 1 LIMIT 10"""
+#: `pg_locks` has only the low 32 bits of a transaction id.
+_XIDS: Final = 2**32
+#: A batch's id ends with the ids of its first and last row, unless 0.9.0 or earlier has stamped it.
+_SPAN: Final = re.compile(r":(\d+)-(\d+)$", re.ASCII)
+#: The most ids that a batch spans, and the most parked rows that one statement returns.
+_PAGE: Final = 10_000
 #: A batch ends with the row that crosses this size, so the largest event still fits a transaction.
 _BATCH_BYTES: Final = 1024 * 1024
 #: The first key of the advisory lock. The second is the table's oid, which differs by schema.
@@ -79,8 +105,28 @@ def _plain(value: object) -> object:
     return next(kind(value) for kind in kinds if isinstance(value, kind))
 
 
-def _other_topics(held: Collection[str]) -> str:
-    return f" AND topic NOT IN ({', '.join('?' * len(held))})" if held else ""
+def _except(column: str, values: Collection[str]) -> str:
+    return f" AND {column} NOT IN ({', '.join('?' * len(values))})" if values else ""
+
+
+def _among(ids: Iterable[int]) -> str:
+    return f"id IN ({', '.join(map(str, ids))})"
+
+
+def _of_batch(batch: str) -> str:
+    """Return the condition for a batch's rows. It has a placeholder for the batch's id."""
+    span = _SPAN.search(batch)
+    return f"batch = ? AND id BETWEEN {span[1]} AND {span[2]}" if span else "batch = ?"
+
+
+def _age_s(created_ms: int | None) -> float:
+    return 0.0 if created_ms is None else max(0, _now_ms() - created_ms) / 1000
+
+
+def schema(dialect: str) -> list[str]:
+    """Return the statements that create the table unless it exists."""
+    check_dialect(dialect)
+    return [statement.format_map(_TYPES[dialect]) for statement in _SCHEMA]
 
 
 _encode_meta = msgspec.msgpack.Encoder(enc_hook=_plain).encode
@@ -152,6 +198,7 @@ class Table:
     def __init__(self, sql: Sql) -> None:
         self._sql = sql
         self._is_postgresql = sql.dialect == "postgresql"
+        self._is_in_transaction = False
 
     def exists(self) -> bool:
         """Return whether the table has been created."""
@@ -159,11 +206,27 @@ class Table:
             return bool(self._sql("SELECT 1 WHERE to_regclass('chronos_outbox') IS NOT NULL"))
         return bool(self._sql("SELECT 1 FROM sqlite_master WHERE name = 'chronos_outbox'"))
 
-    def create(self) -> None:
-        """Create the table unless it exists. Checking first needs no right to create tables."""
-        if not self.exists():
-            for statement in _SCHEMA:
-                self._sql(statement.format_map(_TYPES[self._sql.dialect]))
+    def create(self) -> bool:
+        """Create the table, and return whether it was missing. Only then is that right needed."""
+        if self.exists():
+            return False
+        for statement in schema(self._sql.dialect):
+            self._sql(statement)
+        return True
+
+    def location(self) -> str:
+        """Return the table's name with its database and schema, or with its file."""
+        if self._is_postgresql:
+            return "".join(self._tables("="))
+        return f"chronos_outbox in {self._sql('PRAGMA database_list')[0][2]}"
+
+    def namesakes(self) -> list[str]:
+        """Return up to ten outbox tables in other schemas of the database."""
+        return self._tables("<>") if self._is_postgresql else []
+
+    def _tables(self, relation: str) -> list[str]:
+        rows = self._sql(_TABLES.format(relation=relation), "%I.%s.chronos_outbox")
+        return [name for (name,) in rows]
 
     def insert(self, verb: Verb, topic: str, event: Event) -> None:
         """Add a waiting row."""
@@ -184,7 +247,7 @@ class Table:
             )
         except Exception as error:
             if "no such table" in str(error) or '"chronos_outbox" does not exist' in str(error):
-                error.add_note("Create it with `chronos outbox init` or `outbox.create_table`.")
+                error.add_note(f"Create it with {self._sql.creator}.")
             raise
 
     def find(self, message_id: str) -> tuple[bytes, str | None] | None:
@@ -196,13 +259,32 @@ class Table:
 
     # ---- the relay, on a connection in autocommit mode -----------------------------------------
 
-    def has_work(self, held: Collection[str] = ()) -> bool:
-        """Return whether a row is stamped, or waits for a topic that is not `held`."""
-        waiting = f"error IS NULL{_other_topics(held)}"
-        return any(
-            self._sql(f"SELECT id FROM chronos_outbox WHERE {where} ORDER BY id LIMIT 1", *values)  # noqa: S608
-            for where, values in [(waiting, held)] + [("batch IS NOT NULL", ())] * bool(held)
-        )
+    @contextmanager
+    def transaction(self, *, by_index: bool = True) -> Iterator[None]:
+        """On PostgreSQL, run a block in a transaction with the relay's settings, unless it is in one.
+
+        The settings end with the transaction, so they reach no other client of a connection pooler.
+        """
+        if self._is_in_transaction or not self._is_postgresql:
+            yield
+            return
+        settings = _TIMEOUTS | _BY_INDEX if by_index else _TIMEOUTS
+        self._sql("BEGIN ISOLATION LEVEL READ COMMITTED")
+        self._is_in_transaction = True
+        try:
+            self._sql(
+                "SELECT set_config(name, value, true)"
+                f" FROM (VALUES {', '.join(map(repr, settings.items()))}) AS wanted (name, value)"
+                " WHERE current_setting(name, true) IS NOT NULL"
+            )
+            yield
+        except BaseException:
+            with suppress(Exception):  # The connection may be gone.
+                self._sql("ROLLBACK")
+            raise
+        finally:
+            self._is_in_transaction = False
+        self._sql("COMMIT")
 
     @contextmanager
     def turn(self, *, wait: bool = False) -> Iterator[bool]:
@@ -217,48 +299,105 @@ class Table:
         if not self._is_postgresql:
             yield True
             return
-        self._sql("BEGIN ISOLATION LEVEL READ COMMITTED")
-        try:
-            # The timeout frees the lock of a relay that is frozen, or whose host is down.
-            lock = "pg_advisory_xact_lock" if wait else "pg_try_advisory_xact_lock"
-            [(_, locked)] = self._sql(
-                "SELECT set_config('idle_in_transaction_session_timeout', '60s', true),"
-                f" {lock}({_LOCK}, 'chronos_outbox'::regclass::oid::int)"
+        keys = f"{_LOCK}, 'chronos_outbox'::regclass::oid::int"
+        with self.transaction(by_index=not wait):
+            if wait:
+                self._sql("SET LOCAL lock_timeout TO DEFAULT")
+                self._sql(f"SELECT pg_advisory_xact_lock({keys})")
+            yield wait or self._value(f"SELECT pg_try_advisory_xact_lock({keys})")
+
+    def is_read_only(self) -> bool:
+        """Tell whether the server refuses writes, as a former primary does."""
+        return self._is_postgresql and self._value("SHOW transaction_read_only") == "on"
+
+    def first_waiting(self, after: int, held: Collection[str]) -> int | None:
+        """Return the id of the first row above `after` that is neither parked nor `held`."""
+        # Without held topics, this is the first entry of an index, and needs no settings.
+        with self.transaction() if held else nullcontext():
+            found: int | None = self._first(
+                "id", after, f"error IS NULL{_except('topic', held)}", *held
             )
-            yield wait or locked
-        except BaseException:
-            with suppress(Exception):  # The connection may be gone.
-                self._sql("ROLLBACK")
-            raise
-        self._sql("COMMIT")
+        return found
 
-    def stamp(self, batch: str, limit: int, held: Collection[str] = ()) -> None:
-        """Stamp up to `limit` of the oldest rows with a batch id, unless some row has one.
+    def oldest_seconds(self, after: int) -> float:
+        """Return the age of the first row above `after` that is not parked, or 0."""
+        with self.transaction():
+            return _age_s(self._first("created_ms", after, "error IS NULL"))
 
-        The rows for the `held` topics are left to wait.
+    def stamp(
+        self, name: str, limit: int, held: Collection[str] = (), after: int = 0
+    ) -> str | None:
+        """Stamp up to `limit` of the first rows above `after`, except those for the `held` topics.
+
+        Return the batch's id, which begins with `name`, or None if no row waits.
         """
-        self._sql(_STAMP.format(others=_other_topics(held)), batch, *held, limit, _BATCH_BYTES)
+        if (first := self.first_waiting(after, held)) is None:
+            return None
+        # This does not begin at `first`, because an earlier row may just have committed.
+        sizes = self._sql(
+            "SELECT id, COALESCE(LENGTH(key), 0) + LENGTH(meta) + LENGTH(payload)"
+            f" FROM chronos_outbox WHERE id > ? AND id < ? AND error IS NULL{_except('topic', held)}"
+            " ORDER BY id LIMIT ?",
+            *(after, first + _PAGE, *held, limit),
+        )
+        if not sizes:
+            return None
+        count = 1 + bisect_left(list(accumulate(size for _, size in sizes)), _BATCH_BYTES)
+        ids = [row_id for row_id, _ in sizes[:count]]
+        batch = f"{name}:{ids[0]}-{ids[-1]}"
+        has_gaps = ids[-1] - ids[0] >= len(ids)  # A row may have committed in one since.
+        where = _among(ids) if has_gaps else f"id BETWEEN {ids[0]} AND {ids[-1]}"
+        if not self._is_postgresql:  # Without turns, another relay may have been faster.
+            where += (
+                " AND error IS NULL"
+                " AND NOT EXISTS (SELECT 1 FROM chronos_outbox WHERE batch IS NOT NULL)"
+            )
+        self._sql(f"UPDATE chronos_outbox SET batch = ? WHERE {where}", batch)
+        return batch
 
-    def stamped(self) -> list[Row]:
-        """Return the rows of the stamped batch, oldest first."""
+    def stamped(self, after: int = 0) -> list[Row]:
+        """Return all rows of the stamped batch, oldest first, if it has one above `after`."""
+        if (batch := self._first("batch", after, "batch IS NOT NULL")) is None:
+            return []
         rows = self._sql(
             "SELECT id, batch, verb, topic, message_id, key, meta, payload, due_ms, relative,"
-            " expires_ms, created_ms FROM chronos_outbox WHERE batch IS NOT NULL ORDER BY id"
+            f" expires_ms, created_ms FROM chronos_outbox WHERE {_of_batch(batch)} ORDER BY id",
+            batch,
         )
         return [Row(*row) for row in rows]
 
-    def parked_before(self, row_id: int) -> list[Earlier]:
-        """Return the parked rows before row `row_id` that share a message id with a stamped row."""
-        rows = self._sql(
-            "SELECT id, verb, topic, message_id, key FROM chronos_outbox"  # noqa: S608
-            f" WHERE id < ? AND error IS NOT NULL AND {_HAS_STAMPED} ORDER BY id",
-            row_id,
-        )
-        return [Earlier(*row) for row in rows]
+    def parked_between(self, after: int, last: int) -> Iterator[Sequence[Any]]:
+        """Yield the id and the message id of each parked row above `after` and up to `last`."""
+        while after < last:
+            with self.transaction():
+                rows = self._sql(
+                    "SELECT id, message_id FROM chronos_outbox"
+                    f" WHERE id > ? AND id <= ? AND error IS NOT NULL ORDER BY id LIMIT {_PAGE}",
+                    *(after, last),
+                )
+            yield from rows
+            after = rows[-1][0] if len(rows) == _PAGE else last
 
-    def park(self, row_id: int, error: str) -> None:
-        """Take one row out of its batch, and park it."""
-        self._sql("UPDATE chronos_outbox SET batch = NULL, error = ? WHERE id = ?", error, row_id)
+    def parked_among(self, ids: Sequence[int]) -> list[Earlier]:
+        """Return those of some rows that are parked."""
+        return [
+            Earlier(*row)
+            for start in range(0, len(ids), _PAGE)
+            for row in self._sql(
+                "SELECT id, verb, topic, message_id, key FROM chronos_outbox"
+                f" WHERE {_among(ids[start : start + _PAGE])} AND error IS NOT NULL ORDER BY id"
+            )
+        ]
+
+    def are_parked(self, ids: Iterable[int]) -> list[bool]:
+        """Tell for each of some rows that still exists whether it is parked."""
+        rows = self._sql(f"SELECT error IS NOT NULL FROM chronos_outbox WHERE {_among(ids)}")
+        return [bool(is_parked) for (is_parked,) in rows]
+
+    def park(self, ids: Iterable[int], error: str) -> None:
+        """Take rows out of their batch, and park them."""
+        text = error.replace("\0", "\N{REPLACEMENT CHARACTER}")
+        self._sql(f"UPDATE chronos_outbox SET batch = NULL, error = ? WHERE {_among(ids)}", text)
 
     def discard(self, row_id: int) -> None:
         """Delete one row."""
@@ -266,11 +405,58 @@ class Table:
 
     def delete(self, batch: str) -> None:
         """Delete the rows of a batch."""
-        self._sql("DELETE FROM chronos_outbox WHERE batch = ?", batch)
+        self._sql(f"DELETE FROM chronos_outbox WHERE {_of_batch(batch)}", batch)
 
-    def unstamp(self, batch: str, error: str | None = None) -> None:
-        """Let the rows of a batch wait again, or with an error, park them."""
-        self._sql("UPDATE chronos_outbox SET batch = NULL, error = ? WHERE batch = ?", error, batch)
+    def unstamp(self, batch: str) -> None:
+        """Let the rows of a batch wait again."""
+        self._sql(f"UPDATE chronos_outbox SET batch = NULL WHERE {_of_batch(batch)}", batch)
+
+    def _first(self, column: str, after: int, where: str, *values: object) -> Any:
+        statement = f"SELECT {column} FROM chronos_outbox WHERE id > ? AND {where} ORDER BY id"
+        return self._value(f"{statement} LIMIT 1", after, *values)
+
+    def _value(self, statement: str, *values: object) -> Any:
+        rows = self._sql(statement, *values)
+        return rows[0][0] if rows else None
+
+    # ---- rows that have not committed yet ------------------------------------------------------
+
+    def last_id(self) -> int | None:
+        """Return the last id that any transaction has taken, or None if this user cannot see it."""
+        if not self._is_postgresql:
+            return None
+        found: int | None = self._value(
+            f"SELECT COALESCE(pg_sequence_last_value({_SEQUENCE}), 0)"
+            f" WHERE has_sequence_privilege({_SEQUENCE}, 'SELECT, USAGE')"
+        )
+        return found
+
+    def highest_id(self, at_least: int) -> int:
+        """Return the highest id of a committed row, or `at_least` if that is more."""
+        statement = "SELECT id FROM chronos_outbox WHERE id > ? ORDER BY id DESC LIMIT 1"
+        return self._value(statement, at_least) or at_least
+
+    def writers(self) -> list[int] | None:
+        """Return the ids of the open transactions that have taken a row id, or None if unknown.
+
+        A transaction gets its own id a moment after that of its first row. SQLite has one writer at
+        a time, whose rows follow all committed ones.
+        """
+        if not self._is_postgresql:
+            return []
+        may_ask = f"SELECT has_table_privilege('pg_locks', 'SELECT') AND {_SEQUENCE} IS NOT NULL"
+        if not self._value(may_ask):
+            return None
+        found = [ids for (ids,) in self._sql(_WRITERS)]
+        return [one for ids in found for one in ids] if all(found) else None
+
+    def ended(self, writers: Iterable[int]) -> list[int]:
+        """Return those of the `writers` whose outcome the next statement will see."""
+        _, end, listed = self._value("SELECT txid_current_snapshot()::text").split(":")
+        running = {int(one) % _XIDS for one in listed.split(",") if one}
+        # A snapshot lists the running transactions before its end. All later ones are running too.
+        before_end = (one for one in writers if (one - int(end)) % _XIDS >= _XIDS // 2)
+        return [one for one in before_end if one not in running]
 
     # ---- operators -----------------------------------------------------------------------------
 
@@ -280,8 +466,7 @@ class Table:
             "SELECT COUNT(*), COUNT(error), MIN(CASE WHEN error IS NULL THEN created_ms END)"
             " FROM chronos_outbox"
         )
-        age_ms = 0 if oldest_ms is None else max(0, _now_ms() - oldest_ms)
-        return Backlog(rows - parked, parked, age_ms / 1000)
+        return Backlog(rows - parked, parked, _age_s(oldest_ms))
 
     def parked(self, limit: int) -> list[Parked]:
         """Return the oldest parked rows."""
@@ -300,8 +485,7 @@ class Table:
         """
         with self.turn(wait=True):
             parked = self.backlog().parked
-            self._sql(
-                "UPDATE chronos_outbox SET error = NULL"  # noqa: S608
-                f" WHERE error IS NOT NULL AND NOT {_HAS_STAMPED}"
-            )
+            names = {row.message_id for row in self.stamped()}
+            where = f"error IS NOT NULL{_except('message_id', names)}"
+            self._sql(f"UPDATE chronos_outbox SET error = NULL WHERE {where}", *names)
             return max(0, parked - self.backlog().parked)

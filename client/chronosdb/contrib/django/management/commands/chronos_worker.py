@@ -7,14 +7,12 @@ import os
 import platform
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import Future, wait
 from contextlib import (
     AbstractContextManager,
     AsyncExitStack,
     asynccontextmanager,
-    closing,
-    contextmanager,
     nullcontext,
 )
 from typing import Any, Final, TypeVar
@@ -22,7 +20,7 @@ from typing import Any, Final, TypeVar
 import anyio
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
-from django.db import OperationalError, connections
+from django.db import OperationalError
 from typing_extensions import override
 
 from chronosdb.client import (
@@ -35,19 +33,22 @@ from chronosdb.client import (
     connect,
     on_signals,
     shared_threads,
-    sync,
 )
-from chronosdb.contrib.django import databases, logs
+from chronosdb.contrib.django import logs
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.cancelling import cancel_async_tasks
 from chronosdb.contrib.django.convergence import Convergence
 from chronosdb.contrib.django.database_wait import excuse_waiting
 from chronosdb.contrib.django.frameworks import project_framework
+from chronosdb.contrib.django.relaying import (
+    NotMigrated,
+    check_table,
+    relaying,
+    warn_of_sqlite_locks,
+)
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP
-from chronosdb.contrib.outbox.relay import PROBE_TIMEOUT_S, Relay
-from chronosdb.contrib.outbox.sql import adapt
-from chronosdb.contrib.outbox.table import Table
+from chronosdb.contrib.outbox.service import POLL_MS, CannotListen
 
 T = TypeVar("T")
 
@@ -56,10 +57,6 @@ _log: Final = logging.getLogger("chronosdb.worker")
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _WAIT_MAX_S: Final = 86_400
 _RETRY_S: Final = 0.5
-
-
-class _NotMigrated(ImproperlyConfigured):
-    """The outbox table does not exist yet."""
 
 
 class Command(BaseCommand):
@@ -119,6 +116,14 @@ class Command(BaseCommand):
             help="At start, wait this long for a node, and for the outbox's database and table.",
         )
         add("--no-relay", action="store_true", help="Leave the outbox to other processes.")
+        add(
+            "--poll",
+            type=int,
+            default=POLL_MS,
+            metavar="MS",
+            help="Milliseconds between looks at an empty outbox. Default: %(default)s.",
+        )
+        add("--http", metavar="HOST:PORT", help="Serve the outbox's Prometheus /metrics.")
 
     @override
     def handle(self, *_args: Any, **options: Any) -> None:
@@ -151,7 +156,8 @@ class Command(BaseCommand):
                 worker.middleware(excuse_waiting)
             if options.get("async_cancel"):
                 worker.middleware(cancel_async_tasks)
-            relays = backend.config.outbox and not options["no_relay"]
+            relays = _relays(backend, options)
+            relay = relaying(backend, options.get("poll", POLL_MS), options.get("http"))
             schedules = Convergence(backend)
             queues = _patiently(
                 lambda: _prepare(backend, schedules, options["queue_name"], relays=relays),
@@ -168,11 +174,23 @@ class Command(BaseCommand):
             with (
                 shared_threads(),
                 schedules.running(),
-                _relaying(backend) if relays else nullcontext(),
+                relay if relays else nullcontext(),
             ):
                 anyio.run(_run, worker, backend)
-        except (ChronosError, ImproperlyConfigured, WorkerStuck) as error:
+        except (CannotListen, ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error
+
+
+def _relays(backend: ChronosBackend, options: dict[str, Any]) -> bool:
+    """Check the settings and flags for the outbox, and return whether this worker relays it."""
+    relays = backend.config.outbox and not options["no_relay"]
+    if options.get("http") is not None and not relays:
+        raise CommandError(
+            "--http serves a relay's metrics: set 'outbox': True, and omit --no-relay"
+        )
+    if backend.config.outbox:
+        warn_of_sqlite_locks(backend.config.database)
+    return relays
 
 
 def _stopped_by_signals(worker: Worker, runner: Runner) -> AbstractContextManager[None]:
@@ -200,9 +218,7 @@ def _prepare(
         for queue in queues:
             topics.create(topics.of(queue, band))
     if relays:
-        with closing(connections[backend.config.database]) as connection:
-            if not Table(adapt(connection)).exists():
-                raise _NotMigrated("the outbox table is missing: run `manage.py migrate`")
+        check_table(backend.config.database)
     return queues
 
 
@@ -217,7 +233,7 @@ def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
         while True:
             try:
                 return prepare()
-            except (ChronosError, OperationalError, _NotMigrated) as error:
+            except (ChronosError, OperationalError, TimeoutError, NotMigrated) as error:
                 may_pass = isinstance(error, NotFound) or getattr(error, "retryable", True)
                 if not may_pass or now_ms() >= deadline_ms:
                     raise
@@ -284,33 +300,3 @@ def _duration(text: str | float) -> str | float:
         return float(text)
     except ValueError:
         return text
-
-
-@contextmanager
-def _relaying(backend: ChronosBackend) -> Iterator[None]:
-    """Relay the outbox in a thread, which has its own SQL connection."""
-
-    @contextmanager
-    def open_table() -> Iterator[Table]:
-        # The relay never gives its connection back, so a task would wait for it in a pool.
-        connections[config.database] = databases.unpooled(config.database)
-        with closing(connections[config.database]) as connection:
-            yield Table(adapt(connection))
-
-    config = backend.config
-    owners = [one.topics for one in backend.sharing_outbox() if one.config.server == config.server]
-
-    def prepare(topic: str) -> None:
-        for topics in owners:
-            topics.create(topic)
-
-    probe = sync.connect(
-        config.server, token=config.token, tls=config.tls, timeout=PROBE_TIMEOUT_S, lazy=True
-    )
-    relay = Relay(backend.topics.db, open_table, prepare, probe)
-    with ThreadPoolExecutor(1, "chronosdb-outbox") as pool:
-        pool.submit(relay.run)
-        try:
-            yield
-        finally:
-            relay.stop()

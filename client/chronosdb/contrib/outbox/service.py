@@ -1,0 +1,145 @@
+"""Keeps a relay running, for both `chronos outbox run` and Django's `chronos_worker`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Final
+
+from chronosdb.client import ChronosError, InvalidArgument
+from chronosdb.contrib.outbox.deadline import Deadline
+from chronosdb.contrib.outbox.relay import Relay, log
+from chronosdb.contrib.outbox.runtime import Pause, in_background, now_s
+from chronosdb.contrib.outbox.table import Backlog, Table
+
+POLL_MS: Final = 100
+POLL_MAX_MS: Final = 60_000
+_RETRY_S: Final = 0.1
+_RETRY_MAX_S: Final = 5.0
+#: The life of a connection. On a primary that has been retired, the table would just look empty.
+_CONNECTION_S: Final = 20.0
+#: How often to ask whether the server has become read-only, which ends the connection early.
+_ROLE_CHECK_S: Final = 1.0
+#: The age of a row that is logged, and the time between two such lines.
+_STALL_S: Final = 60.0
+_STALL_CHECK_S: Final = 5.0
+#: A stop waits for a step until it has taken this long. The next relay can repeat any step safely.
+_LAST_STEP_S: Final = 1.0
+
+
+class Service:
+    """Polls a relay's table, replaces its connections, and reports failures and stalls.
+
+    Args:
+        relay: The relay.
+        connect: Opens a SQL connection in autocommit mode. Several threads call it.
+        poll_ms: The time between looks at an empty table.
+    """
+
+    def __init__(
+        self, relay: Relay, connect: Callable[[], AbstractContextManager[object]], poll_ms: int
+    ) -> None:
+        if not 1 <= poll_ms <= POLL_MAX_MS:
+            raise InvalidArgument(f"--poll must be from 1 to {POLL_MAX_MS} ms, not {poll_ms}")
+        self._relay = relay
+        self._connect = connect
+        self._poll_s = poll_ms / 1000
+        self._failures = 0
+        self._has_checked_schemas = False
+        self._next_stall_check_s = self._step_began_s = now_s()
+
+    @contextmanager
+    def running(self, http: str | None = None) -> Iterator[None]:
+        """Relay in a thread during a block, and serve metrics at the address `http`.
+
+        Raises:
+            InvalidArgument, CannotListen: the address is unusable.
+        """
+        with (
+            nullcontext() if http is None else self._serving_metrics(http),
+            in_background(
+                self._run, "chronosdb-outbox", lambda: self._step_began_s + _LAST_STEP_S - now_s()
+            ),
+        ):
+            yield
+
+    def _run(self, pause: Pause) -> None:
+        """Relay until told to stop. Outages of either database are logged and waited out."""
+        deadline = Deadline()
+        delay_s = 0.0
+        while not pause(delay_s):
+            try:
+                with self._connect() as connection, deadline.guarding(connection) as sql:
+                    delay_s = self._use(Table(sql), pause)
+            except Exception as error:  # noqa: BLE001 - each SQL driver has its own classes
+                if pause(0):
+                    return
+                if not isinstance(error, ChronosError):  # Another server may answer next.
+                    self._relay.reader.reset()
+                self._failures += 1
+                delay_s = min(_RETRY_S * 2 ** min(self._failures, 10), _RETRY_MAX_S)
+                log.error("the outbox relay failed, and tries again in %g s: %r", delay_s, error)
+
+    def _use(self, table: Table, pause: Pause) -> float:
+        """Relay for the life of one connection, and return the seconds until the next step."""
+        end_s = now_s() + _CONNECTION_S
+        role_check_s = now_s() + _ROLE_CHECK_S
+        if not self._has_checked_schemas and (others := table.namesakes()):
+            log.warning(
+                "this relay serves %r, and not the outbox tables %r", table.location(), others
+            )
+        self._has_checked_schemas = True
+        while True:
+            self._step_began_s = now_s()
+            self._warn_if_stalled(table)
+            delay_s = 0 if self._relay.step(table) else self._poll_s
+            if self._failures:
+                self._failures = 0
+                log.warning("the outbox relay works again")
+            if now_s() >= role_check_s:
+                role_check_s = now_s() + _ROLE_CHECK_S
+                if table.is_read_only():
+                    return delay_s
+            if now_s() + delay_s >= end_s or pause(delay_s):
+                return delay_s
+
+    def _warn_if_stalled(self, table: Table) -> None:
+        if now_s() < self._next_stall_check_s:
+            return
+        age_s = self._relay.reader.oldest_seconds(table)
+        if is_stalled := age_s > _STALL_S:
+            log.warning(
+                "the oldest outbox row has waited %.0f s; see `chronos outbox status`", age_s
+            )
+        self._next_stall_check_s = now_s() + (_STALL_S if is_stalled else _STALL_CHECK_S)
+
+    @contextmanager
+    def _serving_metrics(self, address: str) -> Iterator[None]:
+        from chronosdb.contrib.outbox.metrics import serve_metrics  # noqa: PLC0415 - slow to import
+
+        host, _, port = address.rpartition(":")
+        if not (host and port.isdecimal() and int(port) < 65_536):
+            raise InvalidArgument("--http must be HOST:PORT, such as 127.0.0.1:9464")
+        try:
+            server = serve_metrics(host.strip("[]"), int(port), self._relay, self._backlog)
+        except OSError as error:
+            raise CannotListen(f"cannot listen on {address}: {error.strerror}") from None
+        with server:
+            try:
+                yield
+            finally:
+                server.shutdown()
+
+    def _backlog(self) -> Backlog | None:
+        """Count the rows on a new connection, or return None if that fails."""
+        try:
+            with self._connect() as connection, Deadline().guarding(connection) as sql:
+                table = Table(sql)
+                with table.transaction(by_index=False):
+                    return table.backlog()
+        except Exception:  # noqa: BLE001 - each SQL driver has its own classes
+            return None
+
+
+class CannotListen(Exception):
+    """The address for the metrics is in use, or is not this machine's."""
