@@ -45,7 +45,15 @@ html_show_copyright = False
 html_copy_source = False
 
 #: Every name in the `__all__` of these modules must be in the reference.
-_PUBLIC = ("client", "client.sync", "testing", "contrib.outbox", "contrib.otel", "contrib.django")
+_PUBLIC = (
+    "client",
+    "client.sync",
+    "testing",
+    "contrib.outbox",
+    "contrib.otel",
+    "contrib.sentry",
+    "contrib.django",
+)
 
 
 def _navigation(readme: str) -> Iterator[str]:

@@ -27,9 +27,10 @@ TESTS: Final = {
     "django": ["tests/contrib", "-k", "django"],
     "kafka": ["tests/node/frontends/kafka"],
     "otel": ["tests/contrib/test_otel.py"],
-    "outbox": ["tests/contrib/test_outbox.py"],
+    "outbox": ["tests/contrib", "-k", "test_outbox"],
     "pydantic": ["tests/client/worker", "-k", "pydantic or round_trip"],
     "reload": ["tests/process/test_worker_container.py", "-k", "reload", "-m", ""],
+    "sentry": ["tests/contrib/test_sentry.py"],
     "testing": ["tests/testing"],
 }
 #: What the tests need in a matching version.

@@ -1,17 +1,23 @@
-"""The examples of docs/django.md, outbox.md and tracing.md, run as they are printed."""
+"""The examples of docs/django.md, outbox.md and tracing.md, and Django's of testing.md, run as printed."""
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import sqlite3
 from contextlib import closing
+from textwrap import indent
 
 import pytest
 import trio
 
 from chronosdb.client import connect
-from tests.contrib.django_site import FRAMEWORK, write_site
+from chronosdb.contrib.outbox.dsn import open_table
+from tests.contrib.conftest import running_node
+from tests.contrib.django_site import FRAMEWORK, database_at, write_site
+from tests.contrib.outbox_support import committed
+from tests.process.harness import free_port, http_get
 from tests.process.programs import Program
 from tests.support.waiting import until
 from tests.tidy.doc_runner import ADDRESS, Step, steps
@@ -83,7 +89,7 @@ async def test_the_django_example_runs_with_tracing(server, tmp_path):
 
 @pytest.mark.soak
 async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
-    init, program, status, run = blocks("outbox")
+    init, program, status, run, *_ = blocks("outbox")
     monkeypatch.setenv("CHRONOS_OUTBOX_DSN", "sqlite:///shop.db")
     with closing(sqlite3.connect(tmp_path / "shop.db")) as sql:
         sql.execute("CREATE TABLE orders (id, paid)")
@@ -113,3 +119,139 @@ async def test_the_tracing_example_prints_the_documented_output(server, tmp_path
     ) as program:
         await program.exits()
         assert program.output == example.output
+
+
+def output_of(directory, *words):
+    with Program(directory, "", *words) as program:
+        assert program.process.wait(120) == 0, program.output
+        return program.output
+
+
+def start_project(directory, server, dsn=None):
+    """Follow the Django guide in a project from `startproject`, and place one order."""
+    settings, migrate, tasks, *_ = blocks("django")
+    output_of(directory, "django-admin", "startproject", "store", ".")
+    with (directory / "store/settings.py").open("a") as file:
+        if FRAMEWORK == "django_tasks":
+            file.write("INSTALLED_APPS += ['django_tasks']\n")
+        if dsn:
+            file.write(f"DATABASES['default'] = {database_at(dsn)}\n")
+        file.write(settings.body.replace(ADDRESS, server))
+    (directory / "shop.py").write_text(tasks.body.replace("django.tasks", FRAMEWORK))
+    output_of(directory, *shlex.split(migrate.body))
+    output_of(directory, "python", "manage.py", "shell", "-c", "import shop; shop.place(7)")
+
+
+_REQUESTS = """
+import shop, time
+from django.contrib.auth.models import Group
+from django.db import transaction
+
+for _ in range(150):
+    with transaction.atomic():
+        number = Group.objects.count()
+        time.sleep(0.005)
+        shop.place(Group.objects.create(name=number).pk)
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.long
+async def test_no_request_fails_beside_a_worker_on_the_default_database(tmp_path):
+    command = blocks("django")[3]
+    with running_node(tmp_path / "node") as server:
+        start_project(tmp_path, server)
+        with Program(tmp_path, "", *shlex.split(command.body)) as worker:
+            await worker.prints(command.output)
+            output_of(tmp_path, "python", "manage.py", "shell", "-c", _REQUESTS)
+            await worker.prints(command.output, 151)
+            assert "transaction_mode" not in worker.output
+
+
+@pytest.mark.long
+async def test_autoscaling_starts_from_zero_workers(tmp_path, postgresql, monkeypatch):
+    async def lag():
+        _, text = await http_get(http, "/api/v1/topics/django.default/groups")
+        return [one["lag"] for one in json.loads(text).get("groups", ()) if one["lag"]]
+
+    [relay] = [one.body for one in blocks("queues") if "outbox run" in one.body]
+    words = shlex.split(relay.replace("0.0.0.0:9464", f"127.0.0.1:{free_port()}"))
+    command = blocks("django")[3]
+    monkeypatch.setenv("CHRONOS_OUTBOX_DSN", postgresql)
+    with running_node(tmp_path / "node", "--http", http := f"127.0.0.1:{free_port()}") as server:
+        start_project(tmp_path, server, postgresql)
+        with Program(tmp_path, server, *words):
+            assert await until(lag) == [1]
+            with Program(tmp_path, "", *shlex.split(command.body)) as worker:
+                await worker.prints(command.output)
+                await worker.stop()
+            assert await lag() == []
+
+
+_MORE_TESTS = """
+    def test_tasks_share_the_database_of_the_test(self):
+        Group.objects.create(name="only here")
+        results = [count_groups.enqueue() for _ in range(8)] + [shop.remind.enqueue()]
+        self.assertEqual(self.run_tasks(), 17)
+        for result in results:
+            result.refresh()
+        self.assertEqual(results.pop().status, "FAILED")
+        self.assertEqual({one.return_value for one in results}, {1})
+
+    def test_a_task_that_is_left_reaches_no_other_test(self):
+        Group.objects.create(name="only here")
+        shop.place(8)
+
+from django.contrib.auth.models import Group
+from django.test import TransactionTestCase
+
+@shop.task
+def count_groups():
+    shop.remind.using(priority=1).enqueue(1)
+    return Group.objects.count()
+
+own = {name: one for name, one in vars(OrderTest).items() if name[0] != "_"}
+Committing = type("Committing", (TransactionTestCase,), own)
+"""
+
+
+@pytest.mark.long
+def test_a_test_case_runs_its_own_tasks_and_none_of_development(tmp_path, dsn):
+    [example] = [one.body for one in blocks("testing") if "TestCase" in one.body]
+    start_project(tmp_path, f"127.0.0.1:{free_port()}", dsn)
+    (tmp_path / "test_shop.py").write_text(example + _MORE_TESTS)
+    assert "Ran 6 tests" in output_of(tmp_path, "python", "manage.py", "test")
+    with open_table(dsn) as table:
+        assert table.backlog().waiting == 2
+
+
+@pytest.mark.long
+def test_alembic_creates_the_table_and_keeps_it(tmp_path, dsn):
+    def edit(name, pattern, text):
+        changed, count = re.subn(pattern, text, (tmp_path / name).read_text())
+        assert count == 1
+        (tmp_path / name).write_text(changed)
+
+    *_, migration, configure = blocks("outbox")
+    url = dsn.replace("postgresql:", "postgresql+psycopg:")
+    output_of(tmp_path, "alembic", "init", "db")
+    edit("alembic.ini", "sqlalchemy.url = .*", f"sqlalchemy.url = {url}")
+    edit(
+        "db/env.py",
+        "target_metadata = None",
+        "import sqlalchemy\ntarget_metadata = sqlalchemy.MetaData()",
+    )
+    edit("db/env.py", r" +context.configure\(\s*connection[^)]*\)", indent(configure.body, " " * 8))
+    (tmp_path / "db/versions/a.py").write_text(
+        f"{migration.body}\nrevision, down_revision = 'a', None"
+    )
+    script = output_of(tmp_path, "alembic", "upgrade", "head", "--sql")
+    with committed(dsn) as sql:
+        getattr(sql, "executescript", sql.execute)(re.sub("(?m)^INFO.*", "", script))
+        sql.execute("DROP TABLE chronos_outbox")
+        sql.execute("DROP TABLE alembic_version")
+    output_of(tmp_path, "alembic", "upgrade", "head")
+    output_of(tmp_path, "alembic", "revision", "--autogenerate")
+    output_of(tmp_path, "alembic", "upgrade", "head")
+    with open_table(dsn) as table:
+        assert table.exists()

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-BLOCKS = re.findall(
-    r"^```python\n(.*?)^```", (ROOT / "docs/testing.md").read_text(), re.MULTILINE | re.DOTALL
-)
+PAGE = (ROOT / "docs/testing.md").read_text()
+#: Django's example needs a project, and runs in tests/contrib/test_page.py.
+BLOCKS = re.findall(r"^```python\n(?!from django)(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 
 
 @pytest.mark.soak

@@ -32,7 +32,7 @@ TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
 ]
 #: The extras of both distributions.
-CLIENT_EXTRAS = ("reload", "celery", "django", "otel", "outbox")
+CLIENT_EXTRAS = ("reload", "celery", "django", "otel", "outbox", "sentry")
 #: The extras that the product itself imports.
 OPTIONAL = [
     requirement_name(line)
@@ -56,6 +56,7 @@ MODULES = {
     "plyvel-ci": "plyvel",
     "plyvel-next": "plyvel_next",
     "prometheus-client": "prometheus_client",
+    "sentry-sdk": "sentry_sdk",
     "time-machine": "time_machine",
     "typing-extensions": "typing_extensions",
 }

@@ -1,6 +1,7 @@
 """A Django task runs after thirty days, in a worker process, and its test skips them.
 
-This file is also the project's settings and its tasks, so that it runs by itself.
+This file is also the project's settings and its tasks, so that it runs by itself. A project with a
+database needs `tasks_on` instead of a worker process; see "Django" in docs/testing.md.
 """
 
 import os

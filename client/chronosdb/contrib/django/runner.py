@@ -6,7 +6,7 @@ import datetime as dt
 import logging
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync, iscoroutinefunction
@@ -16,7 +16,7 @@ from django.utils import timezone
 
 from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLater, Seams
 from chronosdb.client.sync import SyncDelivery
-from chronosdb.contrib.django import databases, logs, records, spans
+from chronosdb.contrib.django import databases, logs, records, telemetry
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
 from chronosdb.contrib.django.cancelling import CANCELLER, Interrupted, Stopped
 from chronosdb.contrib.django.current import RUNNING
@@ -66,16 +66,22 @@ class Runner:
         """Run the task of an event, unless it has finished before."""
         set_script_prefix(self._script_prefix)
         if _WATCHES in event.meta:
-            with databases.fresh_connections(), _waiting_out_outages():
+            with self._fresh_connections(), _waiting_out_outages():
                 self._report_if_abandoned(event)
             return
         result_id = self._result_id(event)
-        with self._alone(result_id), databases.fresh_connections():
-            wait_for_databases(self._backend.config.wait_for_databases, event)
+        with self._alone(result_id), self._fresh_connections():
+            self._wait_for_databases(event)
             with _waiting_out_outages():
                 result = self._start(event, result_id)
             if result is not None:
                 self._run(result, event)
+
+    def _fresh_connections(self) -> AbstractContextManager[None]:
+        return databases.fresh_connections()
+
+    def _wait_for_databases(self, event: SyncDelivery) -> None:
+        wait_for_databases(self._backend.config.wait_for_databases, event)
 
     def _result_id(self, event: SyncDelivery) -> str:
         if DECLARED_BY not in event.meta:
@@ -144,7 +150,7 @@ class Runner:
         framework = framework_of(result.task)
         sender = type(self._backend)
         context = [framework.base.TaskContext(task_result=result)] if task.takes_context else []
-        spans.describe(task.module_path)
+        telemetry.describe(task.module_path)
         has_returned = False
         RUNNING.set(event)
         try:
@@ -170,7 +176,7 @@ class Runner:
                 event.release()
                 return
             records.fail(result, error)
-            spans.describe(task.module_path, error)
+            telemetry.describe(task.module_path, error)
             if not has_returned and (delay_s := self._retry_delay_s(result, event)) is not None:
                 self._retry(result, event, error, delay_s)
                 return
@@ -288,6 +294,7 @@ class Runner:
             raise TaskAbandoned(reason)  # noqa: TRY301 - receivers read `sys.exc_info()`
         except TaskAbandoned as error:
             records.fail(result, error)
+            telemetry.describe(result.task.module_path, error)
             dead_ts = watch.schedule_ts if self._backend.config.dead_letters else None
             self._finish(result_id, records.encode(result, dead_ts), watch)
             self._announce_failure(result)

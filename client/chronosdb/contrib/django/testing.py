@@ -1,0 +1,123 @@
+"""Runs a test's tasks in the test's own thread and SQL transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextvars import copy_context
+from functools import partial
+from typing import Any, Final
+
+from django.db import connections
+from django.test import override_settings
+from typing_extensions import override
+
+from chronosdb.client import ConnectionLost
+from chronosdb.client.sync import SyncDelivery
+from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.frameworks import project_framework
+from chronosdb.contrib.django.runner import Runner
+from chronosdb.contrib.django.topics import BANDS, GROUP, shared_topics
+from chronosdb.contrib.outbox.relay import Relay
+from chronosdb.contrib.outbox.sql import adapt
+from chronosdb.contrib.outbox.table import Table
+
+__all__ = ["tasks_on"]
+
+#: How long to wait for a task that counts as lag. One that waits for its retry does not come.
+_RECEIVE_S: Final = 1.0
+_RUNS_MAX: Final = 10_000
+
+
+@contextmanager
+def tasks_on(server: str) -> Iterator[Callable[[], int]]:
+    """Point every `ChronosBackend` at a test's node, and yield a function that runs the due tasks.
+
+    The function relays the outbox rows that this thread's connections see, committed or not. It also
+    runs the tasks that those tasks enqueue, and returns the number of runs.
+    """
+    tasks = dict(project_framework().backends.settings)
+    for backend in _backends():
+        options = {**backend.options, "server": server, "token": None, "tls": False}
+        tasks[backend.alias] = {**tasks[backend.alias], "OPTIONS": options}
+    with override_settings(TASKS=tasks):
+        backends = _backends()
+        try:
+            yield partial(_run_tasks, backends)
+        finally:
+            for backend in backends:
+                _empty_outbox(backend)
+            for backend in backends:
+                with suppress(ConnectionLost):
+                    backend.topics.db.close()
+            shared_topics.cache_clear()
+
+
+def _backends() -> list[ChronosBackend]:
+    return [one for one in project_framework().backends.all() if isinstance(one, ChronosBackend)]
+
+
+def _run_tasks(backends: list[ChronosBackend]) -> int:
+    for runs in range(_RUNS_MAX):
+        if not any(map(_run_next, backends)):
+            return runs
+    raise RuntimeError(f"{_RUNS_MAX} tasks have run, and more may be due: does one enqueue itself?")
+
+
+def _run_next(backend: ChronosBackend) -> bool:
+    """Run the most urgent of a back end's due tasks, or return False if there is none."""
+    topics = backend.topics
+    if backend.config.outbox:
+        _relay(backend)
+    existing = {one.name for one in topics.db.topics()}
+    queues = sorted(topics.queues())
+    for topic in (topics.of(queue, band) for band in BANDS for queue in queues):
+        if topic in existing and (group := topics.db.group(topic, GROUP)).lag:
+            mode: Any = group.mode
+            with topics.db.consume(topic, group=GROUP, mode=mode, credits=1) as events:
+                if (event := events.receive(_RECEIVE_S)) is not None:
+                    with event:
+                        copy_context().run(_OwnRunner(backend, "test").run_task, event)
+                    return True
+    return False
+
+
+def _relay(backend: ChronosBackend) -> None:
+    relay = Relay(backend.topics.db)
+    table = _OwnTable(adapt(connections[backend.config.database]))
+    while relay.step(table):
+        pass
+
+
+def _empty_outbox(backend: ChronosBackend) -> None:
+    """Relay the rows that a `TransactionTestCase` would leave to the next test."""
+    if backend.config.outbox:
+        connection = connections[backend.config.database]
+        if connection.connection is not None and not connection.in_atomic_block:
+            _relay(backend)
+
+
+class _OwnTable(Table):
+    """The outbox inside a test's transaction, which a relay must not end."""
+
+    @override
+    @contextmanager
+    def transaction(self, *, by_index: bool = True) -> Iterator[None]:
+        yield
+
+
+class _OwnRunner(Runner):
+    """Leaves the test's SQL connections open, and makes each result readable at once."""
+
+    @override
+    def _fresh_connections(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    @override
+    def _wait_for_databases(self, event: SyncDelivery) -> None:
+        """Do nothing, because a test may use only the databases that it names."""
+
+    @override
+    def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
+        self._topics.save_result(result_id, payload)
+        event.ack()
