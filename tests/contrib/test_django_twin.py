@@ -6,11 +6,13 @@ One worker of ours has as many threads as the twin has processes.
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
 import time
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from statistics import median
 from typing import NamedTuple
 
@@ -21,7 +23,8 @@ from pymemcache import Client as Memcached
 
 from tests.contrib.celery_brokers import listens, redis_server
 from tests.contrib.conftest import running_postgresql
-from tests.contrib.django_site import backend, settings_of, write_site
+from tests.contrib.django_site import backend, database_at, settings_of, write_site
+from tests.contrib.sql_faults import Address, pgbouncer, switch_over
 from tests.process.harness import free_port
 from tests.process.programs import Program
 from tests.support.waiting import blocking_until as until
@@ -156,3 +159,110 @@ def test_a_project_behaves_as_on_the_database_back_end(tmp_path, server):
     assert ours.connections.pop("default") <= THREADS + 1  # The relay has its own.
     assert max(ours.connections.values()) <= THREADS
     assert median(ours.waits_ms) <= median(theirs.waits_ms)
+
+
+class Trial:
+    """The shop with one database and one back end. Each public method is a row of the table."""
+
+    def __init__(self, stack, directory, tasks, commands):
+        directory.mkdir()
+        self._enter = stack.enter_context
+        self._directory = directory
+        self._tasks = tasks
+        self._commands = commands
+
+    def backlog(self):
+        self._migrate(self._postgresql().port)
+        self._finish(self._visit("pile_up"))
+        return self._outcome("await_the_pile")
+
+    def pgbouncer(self):
+        if not shutil.which("pgbouncer"):
+            pytest.skip("needs pgbouncer")
+        port = self._enter(pgbouncer(self._postgresql().port))
+        self._migrate(port, DISABLE_SERVER_SIDE_CURSORS=True)
+        return self._outcome("serve_requests")
+
+    def silent_connections(self, **database):
+        address = self._enter(Address(self._postgresql().port))
+        self._migrate(address.port, **database)
+        return self._outcome("serve_requests", address.silence)
+
+    def silent_persistent_connections(self):
+        return self.silent_connections(CONN_MAX_AGE=None)
+
+    def switchover(self):
+        old = self._postgresql()
+        new = self._postgresql(old)
+        address = self._enter(Address(old.port))
+        self._migrate(address.port)
+        return self._outcome("serve_requests", partial(switch_over, address, old, new))
+
+    def sqlite(self):
+        self._migrate(None, OPTIONS={"transaction_mode": "IMMEDIATE"})
+        return self._outcome("serve_requests")
+
+    def clients_from_import(self):
+        pooled = {
+            "BACKEND": "django.core.cache.backends.memcached.PyMemcacheCache",
+            "LOCATION": self._enter(memcached_server()),
+            "OPTIONS": {"no_delay": True, "ignore_exc": True, "use_pooling": True},
+        }
+        closing_all = {
+            "BACKEND": "django_redis.cache.RedisCache",
+            "LOCATION": self._enter(redis_server(self._directory)),
+            "OPTIONS": {"CLOSE_CONNECTION": True},
+        }
+        self._migrate(self._postgresql().port, {"default": pooled, "redis": closing_all})
+        return self._outcome("use_shared_clients")
+
+    def _postgresql(self, standby_of=None):
+        return self._enter(running_postgresql(standby_of))
+
+    def _migrate(self, port, caches=None, **database):
+        dsn = f"postgresql://127.0.0.1:{port}/postgres" if port else "sqlite:///shop.db"
+        values = settings_of(self._tasks, database_at(dsn) | database)
+        values["INSTALLED_APPS"] += ["django_tasks_db", "tests.contrib.django_shop"]
+        write_site(self._directory, values | ({"CACHES": caches} if caches else {}))
+        self._finish(self._start("migrate", "--run-syncdb"))
+
+    def _outcome(self, name, fault=lambda: None):
+        visitor = self._visit(name)
+        workers = [self._start(*words) for words in self._commands]
+        until(lambda: all(re.search("serves|Starting", one.output) for one in workers), 120)
+        until(lambda: "ready" in visitor.output or visitor.process.poll(), 120)
+        fault()
+        (self._directory / "go").touch()
+        while visitor.process.poll() is None:
+            # The twin's workers exit at an error of their database, and need a supervisor.
+            for index, words in enumerate(self._commands):
+                if words[0] == "db_worker" and workers[index].process.poll() is not None:
+                    workers[index] = self._start(*words)
+            time.sleep(0.1)
+        self._finish(visitor)
+        return json.loads((self._directory / "state.json").read_text())
+
+    def _visit(self, name):
+        return self._start(
+            "shell", "-c", f"from tests.contrib.django_shop import trials; trials.{name}()"
+        )
+
+    def _start(self, *words):
+        return self._enter(Program(self._directory, "", "python", "manage.py", *words))
+
+    def _finish(self, program):
+        assert program.process.wait(240) == 0, program.output
+
+
+@pytest.mark.parametrize("row", [name for name in vars(Trial) if not name.startswith("_")])
+def test_in_production_every_task_runs_once_and_within_a_minute(tmp_path, server, name, row):
+    def outcome(folder, tasks, commands):
+        with ExitStack() as stack:
+            return getattr(Trial(stack, tmp_path / folder, tasks, commands), row)()
+
+    own = backend(server, name, outbox=True, dead_letters=True, wait_for_databases=["default"])
+    twin = {"BACKEND": "django_tasks_db.DatabaseBackend"}
+    ours = outcome("ours", own, [("chronos_worker", "--concurrency", str(THREADS))])
+    theirs = outcome("theirs", twin, [("db_worker",)] * THREADS)
+    sys.stdout.write(f"\n| {row} | {json.dumps(theirs)} | {json.dumps(ours)} |\n")
+    assert ours["done"] == ours["of"]

@@ -97,5 +97,10 @@ def charge():
 
 
 @task
+def note(kind):
+    Order.objects.create(kind=kind)
+
+
+@task
 def clock():
     return time.time()
