@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 import json
 import os
 import signal
@@ -11,7 +12,6 @@ import time
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum
 from importlib import import_module
-from itertools import pairwise
 
 import pytest
 import trio
@@ -19,6 +19,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connections, transaction
+from django.db.backends.signals import connection_created
 from django.test import override_settings
 from django.utils import timezone
 
@@ -189,7 +190,9 @@ class TestWithOneWorker:
         (tmp_path / "go").touch()
         results = sorted(map(finished, results), key=lambda result: result.started_at)
         assert [result.task.priority for result in results] == [1, 100, 0, 0, -100, -1]
-        assert all(one.finished_at <= next_.started_at for one, next_ in pairwise(results))
+        assert all(
+            one.finished_at <= next_.started_at for one, next_ in itertools.pairwise(results)
+        )
 
     @pytest.mark.long
     @pytest.mark.usefixtures("worker")
@@ -356,6 +359,23 @@ def test_the_probe_leaves_a_task_no_connection(jobs, bare, postgresql, options):
     database = database_at(postgresql) | {"OPTIONS": options}
     with bare.configured(database, wait_for_databases=["default"]), bare.worker():
         assert finished(jobs.is_connected.enqueue()).return_value is False
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("pause_s", "count"), [(0, 4), (1, 6)], ids=["busy", "idle"])
+def test_only_an_idle_thread_connects_for_the_probe(*, jobs, bare, db, monkeypatch, pause_s, count):
+    def note(**_):
+        opened.append(1)
+
+    opened = []
+    clock = itertools.count(1, pause_s)
+    monkeypatch.setattr("chronosdb.contrib.django.databases.now_s", lambda: next(clock))
+    connection_created.connect(note)
+    with bare.configured(wait_for_databases=["default"]):
+        for _ in range(3):
+            jobs.query.enqueue()
+            run_next(bare, db)
+    assert len(opened) == count
 
 
 @pytest.mark.long

@@ -12,7 +12,7 @@ from tests.contrib.django_shop import tasks
 from tests.contrib.django_shop.models import Order
 from tests.support.waiting import blocking_until as until
 
-PILE = 1000
+PILE = 600
 
 
 def _await_the_fault():

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from django.db import Error, close_old_connections, connections, reset_queries
 
 from chronosdb.contrib.outbox.deadline import Deadline
+from chronosdb.contrib.outbox.runtime import now_s
+
+#: How long an answer counts for the thread's next task. Any task starts some time after its probe.
+_ANSWER_S: Final = 0.05
+#: By connection: until when the answer to `probe_ahead` counts.
+_answered_until_s: Final = WeakKeyDictionary[Any, float]()
 
 
 def is_in_transaction() -> bool:
@@ -37,6 +44,8 @@ def why_unreachable(aliases: Iterable[str]) -> str | None:
     """
     for alias in aliases:
         connection = connections[alias]
+        if _answered_until_s.pop(connection, 0) > now_s() and connection.connection is None:
+            continue
         if getattr(getattr(connection, "pool", None), "closed", False):
             connection = unpooled(alias)
         must_close = connection.connection is None
@@ -50,6 +59,17 @@ def why_unreachable(aliases: Iterable[str]) -> str | None:
                 with suppress(Error):
                     connection.close()
     return None
+
+
+def probe_ahead(aliases: Iterable[str]) -> None:
+    """Try the connections that end with a task, so that a busy thread opens none just for a probe."""
+    for alias in aliases:
+        connection = connections[alias]
+        is_kept = connection.settings_dict["CONN_MAX_AGE"] != 0 or getattr(connection, "pool", None)
+        if connection.connection is not None and not is_kept:
+            with suppress(Error, TimeoutError):
+                _probe(connection)
+                _answered_until_s[connection] = now_s() + _ANSWER_S
 
 
 def _probe(connection: Any) -> None:

@@ -70,8 +70,7 @@ class Runner:
                 self._report_if_abandoned(event)
             return
         result_id = self._result_id(event)
-        with self._alone(result_id), self._fresh_connections():
-            self._wait_for_databases(event)
+        with self._alone(result_id), self._with_databases(event):
             with _waiting_out_outages():
                 result = self._start(event, result_id)
             if result is not None:
@@ -80,8 +79,14 @@ class Runner:
     def _fresh_connections(self) -> AbstractContextManager[None]:
         return databases.fresh_connections()
 
-    def _wait_for_databases(self, event: SyncDelivery) -> None:
-        wait_for_databases(self._backend.config.wait_for_databases, event)
+    @contextmanager
+    def _with_databases(self, event: SyncDelivery) -> Iterator[None]:
+        """Run a block with fresh connections, once the databases answer."""
+        aliases = self._backend.config.wait_for_databases
+        with self._fresh_connections():
+            wait_for_databases(aliases, event)
+            yield
+            databases.probe_ahead(aliases)
 
     def _result_id(self, event: SyncDelivery) -> str:
         if DECLARED_BY not in event.meta:

@@ -114,8 +114,9 @@ class _OwnRunner(Runner):
         return nullcontext()
 
     @override
-    def _wait_for_databases(self, event: SyncDelivery) -> None:
-        """Do nothing, because a test may use only the databases that it names."""
+    @contextmanager
+    def _with_databases(self, event: SyncDelivery) -> Iterator[None]:
+        yield  # A test may use only the databases that it names, so probe none.
 
     @override
     def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
