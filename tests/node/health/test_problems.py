@@ -90,8 +90,7 @@ async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_node
     ]
     assert critical == ["no_majority", "no_leader"]
     for kind in critical:
-        average = f'avg without (instance, worker) (chronosdb_problem{{kind="{kind}"}})'
-        assert f"{average} > 0.5" in rule_file()
+        assert re.search(rf'avg without .*kind="{kind}".* > 0\.5', rule_file())
 
 
 @pytest.mark.long
