@@ -131,6 +131,17 @@ def test_the_rows_of_a_missing_topic_are_parked_a_batch_at_a_time(db, dsn, table
     assert caplog.text.count("is parked, with 499 more") == 3
 
 
+def test_a_topic_is_tried_with_one_row_when_its_hold_ends(db, dsn, table, name):
+    with committed(dsn) as sql:
+        fill(sql, ASIDE, 10)
+        fill(sql, name, 10)
+    relay = without_sweeps(db, "held")
+    steps(relay, table)
+    del relay._held
+    relay.step(table)
+    assert [row.topic for row in table.stamped()] == [ASIDE]
+
+
 @pytest.fixture
 def past_a_parked_row(db, dsn, table, name):
     """A relay whose floor is above the parked publish of "a" to a topic that exists by now."""

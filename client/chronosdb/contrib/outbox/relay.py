@@ -39,6 +39,8 @@ _BATCH_ROWS: Final = 1000
 #: How long the rows for a full topic are *held* before the next try, and the timeout of that try.
 _HOLD_MS: Final = 5000
 PROBE_TIMEOUT_S: Final = 0.25
+#: A try whose timeout falls into a request has no outcome, so there are several.
+_PROBES: Final = 4
 #: The verb of each row that goes to an exchange, with the verb of the copies that it is routed to.
 _ROUTED_VERBS: Final = {"route": "publish", "route replace": "replace"}
 #: The grants that a row needs on its own topic.
@@ -71,6 +73,8 @@ class Relay:
         self._probe = probe or db
         #: For each topic that was full: when to try it again, in epoch ms.
         self._held_until_ms: dict[str, int] = {}
+        #: The topics that were held when the last batch was stamped.
+        self._last_held: Held = frozenset()
         #: The topics that rows have asked the relay to create, and that are known to exist.
         self._created: set[str] = set()
         #: The topics of the last batch that was sent.
@@ -92,9 +96,15 @@ class Relay:
             if mine:
                 rows = self.reader.stamped(table, self._held())
                 if not rows or self._settle(table, rows):
-                    name = f"outbox-{Seams().random_bytes(16).hex()}"
-                    self.reader.stamp(table, name, self._limit, self._held())
+                    self._stamp(table)
             return mine
+
+    def _stamp(self, table: Table) -> None:
+        """Stamp the next batch. After a hold, that is one row, which the node can refuse quickly."""
+        held = self._held()
+        limit = 1 if self._last_held - held else self._limit
+        self._last_held = held
+        self.reader.stamp(table, f"outbox-{Seams().random_bytes(16).hex()}", limit, held)
 
     def _held(self) -> Held:
         """Return the full topics whose rows must still wait."""
@@ -172,12 +182,14 @@ class Relay:
         topics = {row.topic for row in rows}
         for topic in topics:
             self._prepare(topic)
-        is_probe = not topics.isdisjoint(self._held_until_ms)
-        try:
-            self._commit(self._probe if is_probe else self._db, batch, rows)
-        except ChronosError as error:
-            if not (is_probe and error.retryable) or _full_topic(error) is not None:
-                raise
+        for _ in range(0 if topics.isdisjoint(self._held_until_ms) else _PROBES):
+            try:
+                self._commit(self._probe, batch, rows)
+                break
+            except ChronosError as error:
+                if not error.retryable or _full_topic(error) is not None:
+                    raise
+        else:
             self._commit(self._db, batch, rows)
         for topic in topics:
             self._held_until_ms.pop(topic, None)
