@@ -73,7 +73,10 @@ def probe_ahead(aliases: Iterable[str]) -> None:
 
 
 def _probe(connection: Any) -> None:
-    if connection.vendor == "postgresql":
+    """Send `SELECT 1`, with a deadline if the connection may have gone silent since its last use."""
+    if connection.vendor == "postgresql" and (
+        connection.connection or getattr(connection, "pool", None)
+    ):
         with Deadline().guarding(connection) as sql:
             sql("SELECT 1")
     else:

@@ -102,8 +102,8 @@ class _OwnTable(Table):
 
     @override
     @contextmanager
-    def transaction(self, *, by_index: bool = True) -> Iterator[None]:
-        yield
+    def _transaction_with(self, expression: str, *, by_index: bool) -> Iterator[Any]:
+        yield self._value(f"SELECT {expression}")
 
 
 class _OwnRunner(Runner):

@@ -268,16 +268,21 @@ class Table:
         if self._is_in_transaction or not self._is_postgresql:
             yield
             return
+        with self._transaction_with("NULL", by_index=by_index):
+            yield
+
+    @contextmanager
+    def _transaction_with(self, expression: str, *, by_index: bool) -> Iterator[Any]:
+        """Begin a transaction, and yield an expression's value, which costs no further round trip."""
         settings = _TIMEOUTS | _BY_INDEX if by_index else _TIMEOUTS
         self._sql("BEGIN ISOLATION LEVEL READ COMMITTED")
         self._is_in_transaction = True
         try:
-            self._sql(
-                "SELECT set_config(name, value, true)"
+            yield self._value(
+                f"SELECT {expression}, count(set_config(name, value, true))"
                 f" FROM (VALUES {', '.join(map(repr, settings.items()))}) AS wanted (name, value)"
                 " WHERE current_setting(name, true) IS NOT NULL"
             )
-            yield
         except BaseException:
             with suppress(Exception):  # The connection may be gone.
                 self._sql("ROLLBACK")
@@ -300,11 +305,13 @@ class Table:
             yield True
             return
         keys = f"{_LOCK}, 'chronos_outbox'::regclass::oid::int"
-        with self.transaction(by_index=not wait):
+        with self._transaction_with(
+            f"pg_try_advisory_xact_lock({keys})", by_index=not wait
+        ) as mine:
             if wait:
                 self._sql("SET LOCAL lock_timeout TO DEFAULT")
                 self._sql(f"SELECT pg_advisory_xact_lock({keys})")
-            yield wait or self._value(f"SELECT pg_try_advisory_xact_lock({keys})")
+            yield wait or mine
 
     def is_read_only(self) -> bool:
         """Tell whether the server refuses writes, as a former primary does."""
