@@ -138,6 +138,13 @@ def test_a_restart_reports_a_webhooks_call_as_interrupted():
 
 
 @pytest.mark.long
+def test_a_live_workers_long_job_has_no_reason_to_repeat():
+    group = Group("g", "shared", (Consumer("loop"),) * 2)
+    program = Program([group], [*publish(jobs("a", 1, 3))], settings={"ack_timeout_ms": 2000})
+    assert sorted({one.rule for one in trial(program)[1]}) == []
+
+
+@pytest.mark.long
 def test_a_program_shrinks_to_the_step_that_breaks_a_rule():
     cause = "pause", 7, 1  # There is no such group.
     steps = [*publish(jobs("a", 2)), ("audit",), cause, ("wait", 1), ("update_topic",)]

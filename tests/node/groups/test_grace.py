@@ -533,6 +533,7 @@ async def test_a_job_outlasts_a_leader_that_loses_only_its_peers(clock, has_one_
         async with client as db, join(db) as busy:
             await publish(db, "a")
             job = await start(busy)
+            await trio.sleep(20)  # By now, it seldom looks up the leaders.
             nodes.hosts.isolate(leader, others)
             await trio.sleep(3)
             async with through(nodes, *others) as other, join(other) as idle:
