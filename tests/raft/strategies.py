@@ -152,9 +152,7 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(ResumeSchedule, _schedules, st.integers(0, 1_000)),
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
-        st.builds(RewindSchedules, _marks)
-        | st.builds(NoteDelayedRuns, _schedules, st.just((7,)))
-        | st.builds(PauseOverdueSchedule, _schedules, st.integers(0, 2**40)),
+        _schedule_corrections(),
         st.builds(ResumeRestore) | st.builds(Noop),
         _splits(),
     )
@@ -164,4 +162,12 @@ def requests() -> st.SearchStrategy[Request]:
     """Generate requests whose ids often repeat."""
     return st.builds(
         Request, st.sampled_from(["c", "d"]), st.integers(1, 60), st.integers(0, 1_000), commands()
+    )
+
+
+def _schedule_corrections():
+    return st.one_of(
+        st.builds(RewindSchedules, _marks),
+        st.builds(NoteDelayedRuns, _schedules, st.just((7,))),
+        st.builds(PauseOverdueSchedule, _schedules, st.integers(0, 2**40)),
     )
