@@ -64,6 +64,7 @@ from bench.pieces import (
     transactions,
     webhooks,
     workers,
+    year,
 )
 from bench.plots import draw
 from bench.record import read_record
@@ -83,6 +84,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "burst": burst.piece,
     "pending": pending.piece,
     "restart": restart.piece,
+    "year": year.piece,
     "partitions": partitions.piece,
     "cliffs": cliffs.piece,
     "idle": idle.piece,
@@ -127,6 +129,7 @@ _EXPLICIT_ONLY: Final = (
     "failover",
     "catch-up",
     "scale",
+    "year",
     "rebalance",
     "split",
     "connections",

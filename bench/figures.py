@@ -32,10 +32,12 @@ def _day(work: str, case: str, figure: str) -> Row:
 
 
 def _stored(work: str, result: str) -> Row:
-    return Row(f"12.4 M stored: {work}", "bench", "pending", result, "12,400,000 stored", None)
+    return Row(
+        f"10 M pending over a year: {work}", "bench", "pending", result, "10,000,000 pending", None
+    )
 
 
-#: At most six, each of which can be read alone. Some must be unfavourable.
+#: At most seven, each of which can be read alone. Some must be unfavourable.
 README_ROWS: Final = (
     _day(
         "One node, 1,000 single events a second: median publish", "1 node, 1,000/s", "publish p50"
@@ -57,6 +59,7 @@ README_ROWS: Final = (
         "{events/s}/s",
     ),
     Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
+    _stored("restart after `kill -9`", "{restart s} s"),
     Row(
         "Failover: from `kill -9` of the leader to the next acked publish",
         "bench",
@@ -72,7 +75,8 @@ PERFORMANCE_ROWS: Final = (
         for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
         for figure in ("publish p50", "publish p99", "late p99")
     ),
-    _stored("restart after `kill -9`", "{restart s} s"),
+    _stored("count those of half a year", "{count s} s"),
+    _stored("slowest request of the dashboard", "{slowest view s} s"),
     _stored("peak own memory while loading", "{fill own MB} MB"),
     _stored("peak mapped files while loading", "{fill mapped MB} MB"),
 )

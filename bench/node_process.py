@@ -16,11 +16,12 @@ from typing import IO, Final, Self
 from bench.errors import BenchError
 from bench.host import free_ports, resident_bytes
 
-START_S_MAX: Final = 120.0
+START_S_MAX: Final = 600.0
 STOP_S_MAX: Final = 60.0
 
 #: Precedes the address in the line that a node prints when it is ready.
 _READY: Final = b" ready on "
+_USUAL_OPTIONS: Final = ("--listen", "127.0.0.1:0", "--http", "off", "--log-level", "warning")
 
 
 class NodeProcess:
@@ -38,14 +39,17 @@ class NodeProcess:
         #: How far the wall clock of the node is ahead of the real one.
         self.shift_ms = shift_ms
         self._errors = directory / "stderr.txt"
-        self._command = [*_command(directory, shift_ms), *options]
+        self.data_dir = directory / "data"
+        #: The node's flags, which the commands that work on its directory also take.
+        self.settings = ["--data-dir", str(self.data_dir), *_USUAL_OPTIONS, *options]
         self.start()
 
-    def start(self) -> None:
-        """Start the node, or start it again on the same address after a kill."""
+    def start(self, *options: str) -> None:
+        """Start the node, on the same address as before, and with `options` for this once."""
         started_s = time.monotonic()
+        command = [*_program(self.shift_ms), *self.settings, *options]
         with self._errors.open("ab") as errors:
-            self._process = subprocess.Popen(self._command, stdout=-1, stderr=errors)
+            self._process = subprocess.Popen(command, stdout=-1, stderr=errors)
         try:
             #: HOST:PORT for clients.
             self.address = self._await_address()
@@ -54,7 +58,7 @@ class NodeProcess:
             raise
         #: Time from process start until the node was ready.
         self.ready_s = time.monotonic() - started_s
-        self._command += ["--listen", self.address]
+        self.settings += ["--listen", self.address]
 
     def __enter__(self) -> Self:
         return self
@@ -114,9 +118,9 @@ class NodeProcess:
         children = Path(f"/proc/{self.pid}/task").glob("*/children")
         return sorted(int(pid) for path in children for pid in path.read_text().split())
 
-    def wait_until_idle(self) -> None:
+    def wait_until_idle(self, timeout_s: float = 30) -> None:
         """Wait for the work that follows a start, such as filling the timing wheel."""
-        for _ in range(100):
+        for _ in range(int(timeout_s / 0.3)):
             before_s = self.cpu_s()
             time.sleep(0.3)
             if self.cpu_s() - before_s < 0.03:
@@ -179,14 +183,11 @@ def cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def _command(directory: Path, shift_ms: int) -> list[str]:
-    program = [str(Path(sysconfig.get_path("scripts")) / "chronos-node")]
+def _program(shift_ms: int) -> list[str]:
     if shift_ms:
         script = Path(__file__).with_name("shifted_node.py")
-        program = [sys.executable, "-P", str(script), str(shift_ms)]
-    data_dir = str(directory / "data")
-    options = ["--listen", "127.0.0.1:0", "--http", "off", "--log-level", "warning"]
-    return [*program, "--data-dir", data_dir, *options]
+        return [sys.executable, "-P", str(script), str(shift_ms)]
+    return [str(Path(sysconfig.get_path("scripts")) / "chronos-node")]
 
 
 def _line_before(output: IO[bytes], deadline_s: float) -> bytes:

@@ -35,10 +35,17 @@ async def _send_all(
     async with connect(address, timeout=60) as db:
         await db.count_pending(load.topic, end=1)  # Fills the client's leader cache.
         watch = Stopwatch()
-        async with anyio.create_task_group() as callers:
-            for _ in range(load.callers):
-                callers.start_soon(_send, db, turns)
+        await send_requests(db, turns, load.callers)
         return watch.spent()
+
+
+async def send_requests(
+    db: Client, turns: Iterator[tuple[Partition, RequestFactory]], callers: int
+) -> None:
+    """Send encoded publishes, `callers` at a time."""
+    async with anyio.create_task_group() as tasks:
+        for _ in range(callers):
+            tasks.start_soon(_send, db, turns)
 
 
 async def publish_encoded(address: str, load: Load) -> Spent:

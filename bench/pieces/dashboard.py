@@ -6,21 +6,21 @@ import json
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from dataclasses import replace
 from functools import partial
 from http.client import HTTPConnection
+from itertools import pairwise
 from statistics import median
 from typing import Final
 
 from bench.ahead import publish_ahead
 from bench.case import Case, Figures, Piece
 from bench.errors import BenchError
-from bench.filling import fill
 from bench.host import free_ports
 from bench.lab import Lab
-from bench.load import HOUR_MS, Load, now_ms
+from bench.load import now_ms
 from bench.node_process import NodeProcess
 from bench.quantiles import spread
+from bench.reminders import TOPIC, filled_home
 from chronosdb.node.frontends.http import dashboard
 
 VIEWERS: Final = 10
@@ -44,22 +44,29 @@ def piece(
 
 def _measure(count: int, rate: int, span_ms: int, lab: Lab) -> Figures:
     http = f"127.0.0.1:{free_ports(1)[0]}"
-    with lab.home() as home, NodeProcess(home, ["--http", http]) as node:
-        # Every counter that the first screen reads is used: a day's minutes and a year's days.
-        year = Load("bench", min(count, 5000), now_ms() + HOUR_MS, 8760 * HOUR_MS, first=1 << 41)
-        fill(lab, node.address, year)
-        if count > year.count:
-            day = replace(year, count=count - year.count, span_ms=24 * HOUR_MS, first=1 << 42)
-            fill(lab, node.address, replace(day, payload_bytes=1))
+    with filled_home(lab, count) as (home, stored), NodeProcess(home, ["--http", http]) as node:
         node.wait_until_idle()
-        _check_counts(http, count)
+        _check_counts(http, stored.reminders.pending)
         return {**_first_screen(http), **_lateness(lab, node, http, rate, span_ms)}
+
+
+def slowest_view_s(http: str) -> float:
+    """Return the seconds of the slowest request that a view of the reminders makes."""
+    routes = ("", "/events?limit=50", "/groups", "/partitions", "/events?key=user-77")
+    paths = [TIMELINE, HISTORY, *(f"/api/v1/topics/{TOPIC}{route}" for route in routes)]
+    paths += (f"/api/v1/{name}" for name in ("topics", "cluster", "schedules", "webhooks"))
+    times_s = [time.monotonic()]
+    with closing(HTTPConnection(http, timeout=120)) as connection:
+        for path in paths:
+            _get(connection, path)
+            times_s.append(time.monotonic())
+    return max(end_s - start_s for start_s, end_s in pairwise(times_s))
 
 
 def _check_counts(http: str, count: int) -> None:
     with closing(HTTPConnection(http, timeout=30)) as connection:
         timeline = json.loads(_get(connection, TIMELINE))
-    shown = sum(timeline["topics"][0]["due"][-timeline["axes"][-1]["size"] :])
+    shown = timeline["topics"][0]["pending"]
     if shown != count:
         raise BenchError(f"the timeline shows {shown:,} of {count:,} events")
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import shutil
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from bench.case import Case, Figures, Piece
-from bench.filling import fill
 from bench.lab import Lab
-from bench.load import BEYOND_CACHE, Load, pending
+from bench.load import BEYOND_CACHE, Load
 from bench.node_process import NodeProcess
+from bench.publishing import publish
 from bench.receiving import until_state
+from bench.reminders import PARTITIONS, TOPIC, YEAR_MS, filled_home
 
 
 def piece(events: int = BEYOND_CACHE) -> Piece:
@@ -21,20 +23,18 @@ def piece(events: int = BEYOND_CACHE) -> Piece:
 
 
 def _measure(events: int, lab: Lab) -> Figures:
-    load = pending("bench", events)
-    with lab.home() as home:
+    with lab.node() as node:
+        empty_s = node.ready_s
+    with filled_home(lab, events) as (home, stored):
+        reminders = stored.reminders
+        load = Load(TOPIC, events // 10, reminders.first_ms, YEAR_MS, reminders.count)
         with NodeProcess(home) as node:
-            empty_s = node.ready_s
-            fill(lab, node.address, load)
-            node.kill()
+            stopped_s = node.ready_s
+            lab.run(publish, node.address, replace(load, partitions=PARTITIONS))
         with NodeProcess(home) as node:
             crashed_s = node.ready_s
             _check(lab, node, load)
             stop_s = node.stop()
-        with NodeProcess(home) as node:
-            stopped_s = node.ready_s
-            _check(lab, node, load)
-            node.kill()
         _delete_views(home)
         with NodeProcess(home) as node:
             rebuilt_s = node.ready_s

@@ -52,6 +52,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
         ("failover --case also", "serving s"),
         ("catch-up --events 1000 --case local", "in sync s"),
+        ("year --events 2000 --seconds 1", "received"),
         ("scale --count 8 --seconds 1", "transfer s"),
         ("rebalance --count 8 --members 1", "node restarted s"),
         ("split --events 1000 --case split", "short job max s"),
