@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 #: The unit in which a file system reads and writes: one bad sector makes a whole block unreadable.
 BLOCK_BYTES = 4096
 
+#: Bulk data is synced in pieces of this size, so that a commit's fsync never waits behind much of it.
+FLUSH_BYTES = 2 * 1024 * 1024
 _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
@@ -158,7 +160,8 @@ def _write_whole(disk: Disk, path: str, data: bytes) -> None:
     file = disk.open(path, create=True)
     try:
         file.truncate(0)
-        file.pwrite([data], 0)
-        file.fdatasync()
+        for at in range(0, len(data) or 1, FLUSH_BYTES):
+            file.pwrite([data[at : at + FLUSH_BYTES]], at)
+            file.fdatasync()
     finally:
         file.close()

@@ -97,10 +97,7 @@ class SparseIndex:
         """Encode the index file of a segment that is durable up to `end_lsn`."""
         n = self._count
         fields = _FIELDS.pack(MAGIC, FORMAT_VERSION, self._base_lsn, end_lsn, n)
-        columns = b"".join(
-            struct.pack(f"<{n}{values.typecode}", *values[:n])
-            for values in (self._lsns, *self._columns.values())
-        )
+        columns = b"".join(values[:n] for values in (self._lsns, *self._columns.values()))
         return fields + _CRC.pack(crc32c(columns, crc32c(fields))) + columns
 
     @classmethod
@@ -126,7 +123,7 @@ class SparseIndex:
     def _load(self, columns: bytes, n: int) -> None:
         at = 0
         for values in (self._lsns, *self._columns.values()):
-            values.extend(struct.unpack_from(f"<{n}{values.typecode}", columns, at))
+            values.frombytes(columns[at : at + 8 * n])
             at += 8 * n
         self._finish(n)
 

@@ -1,7 +1,8 @@
 """Read-only inspection of a log's files when it is opened.
 
 A sealed segment was durable before its successor was created, so only its header and size are
-checked; its records are verified when read. The last segment is scanned in full.
+checked; its records are verified when read. The last segment is scanned in full. A *quick* inspection
+treats the part that its sidecar covers as sealed, so that its cost does not grow with the segment.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
 from chronosdb.wal.disk import BLOCK_BYTES
-from chronosdb.wal.errors import LogCorrupt, LogMissing, UnreadableRecord, WrongLog
+from chronosdb.wal.errors import CorruptRecord, LogCorrupt, LogMissing, UnreadableRecord, WrongLog
 from chronosdb.wal.index import SparseIndex
 from chronosdb.wal.inventory import take_inventory
 from chronosdb.wal.packed import Packing, as_plain, open_segment, packing_of, read_packing
@@ -48,10 +49,18 @@ class Inspection:
     recovery: Recovery
     packed: dict[int, Packing]
     """The packed segments, by their base LSNs."""
+    indexed_lsn: int
+    """The LSN up to which the last segment's sidecar covers it."""
 
 
 def inspect_log(
-    disk: Disk, directory: str, log_id: bytes | None, durable_lsn: int, options: LogOptions
+    disk: Disk,
+    directory: str,
+    log_id: bytes | None,
+    durable_lsn: int,
+    options: LogOptions,
+    *,
+    quick: bool = False,
 ) -> Inspection:
     """Check a log's files without changing them, and report its end and any corruption.
 
@@ -86,11 +95,15 @@ def inspect_log(
         stop = files.end(start.lsn + file.size() - SEGMENT_HEADER_BYTES)
         sectors = SectorReader(file, start.lsn)
         reader = SegmentReader(sectors.pread, start.lsn)
+        if quick and sidecar and files.cut_lsn is None:
+            start = _resume_point(reader, sidecar, stop, options) or start
+            index = sidecar[0].below(start.lsn)
         tail, proven_lsn, ending = examine(reader, start, stop, options.scan_bytes, index)
     # A bad sector is never a torn tail: it may hold acknowledged records.
     if unreadable := bool(sectors.bad_blocks):
         corruption.append(f"{path}: bad sector at byte {min(sectors.bad_blocks) * BLOCK_BYTES}")
-    durable_lsn = max(durable_lsn, files.end(sidecar[1]) if sidecar else 0)
+    indexed_lsn = files.end(sidecar[1]) if sidecar else 0
+    durable_lsn = max(durable_lsn, indexed_lsn)
     if problem := ending.corruption(durable_lsn):
         corruption.append(problem)
     torn_bytes = ending.written_end - ending.lsn
@@ -98,7 +111,21 @@ def inspect_log(
         directory, len(bases), bases[0], tail.lsn, torn_bytes, tuple(corruption), unreadable
     )
     proven_lsn = max(proven_lsn, durable_lsn)
-    return Inspection(files, headers, index, tail, proven_lsn, recovery, packed)
+    return Inspection(files, headers, index, tail, proven_lsn, recovery, packed, indexed_lsn)
+
+
+def _resume_point(
+    reader: SegmentReader, sidecar: tuple[SparseIndex, int], stop: int, options: LogOptions
+) -> Point | None:
+    """Return the end of a record shortly before the sidecar's end, or None to scan everything."""
+    index, end_lsn = sidecar
+    lsn = index.last_before(end_lsn - options.recheck_bytes)
+    if index.last_before(lsn) == lsn or end_lsn > stop:
+        return None
+    try:
+        return reader.read(lsn, stop, options.scan_bytes).end
+    except CorruptRecord:
+        return None
 
 
 def _no_segments(directory: str, durable_lsn: int, missing: list[str]) -> None:

@@ -11,6 +11,7 @@ thread is in `write_back` or `allocate_ahead`.
 
 from __future__ import annotations
 
+import errno
 from contextlib import suppress
 from functools import partial
 from itertools import pairwise
@@ -66,6 +67,8 @@ if TYPE_CHECKING:
     from chronosdb.wal.recovery import Recovery
 
 _ORIGIN = Point(lsn=0, offset=0, position=0, ts_ms=0)
+#: A sidecar has up to 1/128 of its segment's size. It is rewritten when the segment has grown by as much.
+_UNINDEXED_FRACTION = 128
 
 
 @final
@@ -84,6 +87,7 @@ class Log(ReadableLog):
         self._fail_stop = FailStop(directory)
         self.log_id = found.headers[-1].log_id
         self._index = found.index
+        self._indexed_lsn = found.indexed_lsn
         *sealed, last = [header.start for header in found.headers]
         segments = (*(Segment(start, None) for start in sealed), Segment(last, found.index))
         view = View(segments, found.tail)
@@ -115,6 +119,7 @@ class Log(ReadableLog):
         log_id: bytes | None,
         durable_lsn: int = 0,
         writable: bool = True,
+        quick: bool = False,
     ) -> Log:
         """Open the log in `directory`.
 
@@ -128,6 +133,8 @@ class Log(ReadableLog):
             log_id: the 16-byte id in every segment header. None accepts any existing log.
             durable_lsn: the LSN up to which the caller knows that the log was durable.
             writable: whether to open for writing.
+            quick: whether to verify the records that `save_index` has covered only when they are
+                read, like those of sealed segments.
 
         Raises:
             LogCorrupt: durable data is missing or corrupt; nothing was changed.
@@ -143,7 +150,7 @@ class Log(ReadableLog):
             if writable:
                 disk.mkdir(directory)
                 finish_reset(disk, directory, log_id)
-            found = inspect_log(disk, directory, log_id, durable_lsn, options)
+            found = inspect_log(disk, directory, log_id, durable_lsn, options, quick=quick)
         except LogMissing:
             if not writable:
                 raise
@@ -385,6 +392,37 @@ class Log(ReadableLog):
         if segment.position == file_position(segment.base_lsn, self._flushed_lsn):
             segment.close()
         self.release_files()
+
+    @property
+    def has_unsaved_index(self) -> bool:
+        """Whether `save_index` would spare the next opening enough work to be worth its write."""
+        if (segment := self._segment) is None:
+            return False
+        unsaved = self._flushed_lsn - max(self._indexed_lsn, segment.base_lsn)
+        share = (self._flushed_lsn - segment.base_lsn) // _UNINDEXED_FRACTION
+        return unsaved > max(self.options.recheck_bytes, share)
+
+    def save_index(self) -> None:
+        """Write a sidecar for the durable part of the open segment. Records may be staged meanwhile.
+
+        Does nothing if the log is closed, or disk space or file descriptors are short.
+
+        Raises:
+            LogFailed: a write or fsync failed, now or earlier.
+        """
+        self._fail_stop.check()
+        if (segment := self._segment) is None or not self.has_space():
+            return
+        lsn = self._flushed_lsn
+        index = self._index.below(lsn)
+        with suppress(DiskFull), self._fail_stop:
+            try:
+                write_sidecar(self.disk, self.directory, segment.base_lsn, index, lsn)
+            except OSError as error:
+                if error.errno not in {errno.EMFILE, errno.ENFILE}:
+                    raise
+            else:
+                self._indexed_lsn = lsn
 
     def free_written(self) -> None:
         """Free the staged records that `write_back` has written. Call it where they are staged."""
@@ -731,6 +769,7 @@ class Log(ReadableLog):
             self.sync()
         with self._fail_stop:
             self.on_discard()
+        self._indexed_lsn = 0  # The sidecar is about to be removed.
 
     def _resume_with(self, segment: SegmentWriter, view: View) -> None:
         """Finish truncating or emptying the log, then resume writing.

@@ -48,6 +48,11 @@ class LogOptions:
     open_files_max: int = 4
     """The number of open segments and sealed indexes that a log caches for reading."""
 
+    @property
+    def recheck_bytes(self) -> int:
+        """How much of the last segment a quick opening reads although the sidecar covers it."""
+        return min(256 * KIB, self.segment_bytes // 4)
+
     def __post_init__(self) -> None:
         largest = HEADER_BYTES + self.max_record_bytes
         checks = {

@@ -186,6 +186,8 @@ def candidates(data: bytes, lsn: int, end: int) -> Iterator[int]:
     end = min(end, _LSN_MAX)
     if lsn >= end:  # a 20-digit file name can exceed 64 bits
         return
+    if lsn and data == bytes(len(data)):  # preallocated space
+        return
     lower_bytes = 8 - _UPPER_BYTES
     upper = lsn.to_bytes(8, "little")[lower_bytes:]
     at = data.find(upper, lower_bytes)
