@@ -699,13 +699,15 @@ class Client:
         retries: bool = False,
         running: bool = False,
         period: CancelPeriod | None = None,
+        progress: Callable[[int], object] | None = None,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
 
         `queued`, `retries` and `running` also reach and count those that have fired, as in `cancel`.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
         call. A `period` is filled in with what `restore_cancelled` needs to undo the call,
-        even if that fails halfway. Other arguments and errors are as for `pending`.
+        even if that fails halfway. `progress` is called after each page with the number so far.
+        Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
         period = period or CancelPeriod()
@@ -720,6 +722,7 @@ class Client:
             cancel_id=period.cancel_id or self._ids.token().hex(),
             period=period,
             now_s=anyio.current_time,
+            progress=progress,
         )
         return total
 
@@ -735,6 +738,7 @@ class Client:
         overdue: Overdue | None = None,
         dry_run: bool = False,
         cancel_id: str | EllipsisType | None = ...,
+        progress: Callable[[int], object] | None = None,
     ) -> RestoreResult:
         """Make the events of one bulk cancel, or all cancelled in [since, until), pending again.
 
@@ -751,6 +755,7 @@ class Client:
             overdue: What happens to events whose due time has passed: "deliver" or "skip".
             dry_run: Only count.
             cancel_id: From a `CancelPeriod`. Events that were cancelled again since are left alone.
+            progress: Called after each page with the number restored so far.
 
         Raises:
             InvalidArgument: `cancel_id` is None or malformed.
@@ -773,6 +778,7 @@ class Client:
             overdue=overdue,
             dry_run=dry_run,
             new_token=self._ids.token,
+            progress=progress,
         )
         return result
 
@@ -1038,7 +1044,7 @@ class Client:
     async def delete_topic(self, name: str) -> None:
         """Permanently delete a topic with its groups, schedules and events, even pending ones.
 
-        Its dead-letter topic is kept.
+        Its dead-letter topic is kept. A large topic's disk space is freed after the call has returned.
 
         Raises:
             NotFound: no such topic.

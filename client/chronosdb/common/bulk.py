@@ -155,6 +155,7 @@ async def cancel(
     period: CancelPeriod,
     now_s: Callable[[], float],
     running: bool = False,
+    progress: Callable[[int], object] | None = None,
 ) -> tuple[int, str | None]:
     """Cancel the selected events, and fill in `period`.
 
@@ -172,6 +173,8 @@ async def cancel(
         page = await send(kind(0, *where, after, MAX_PAGE_ROWS, dry_run, cancel_id))
         total += page.count
         period.include(page, now_s() - first_sent_s.pop(partition), cancel_id)
+        if progress is not None:
+            progress(total)
         return page.next
 
     cursor = await walk(step)
@@ -189,6 +192,7 @@ async def restore(
     overdue: Overdue | None,
     dry_run: bool,
     new_token: Callable[[], bytes],
+    progress: Callable[[int], object] | None = None,
 ) -> tuple[RestoreResult, str | None]:
     """Restore the selected events that were cancelled in a period; see `restore_request` for `kind`.
 
@@ -197,8 +201,10 @@ async def restore(
     since_ms = MIN_TIME_MS if since_ms is None else since_ms
     until_ms = MAX_TIME_MS + 1 if until_ms is None else until_ms
 
-    async def run(*, with_overdue: bool, dry_run: bool) -> tuple[RestoreResult, str | None]:
-        fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run
+    async def run(
+        *, with_overdue: bool, is_check: bool = False
+    ) -> tuple[RestoreResult, str | None]:
+        fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run or is_check
         tokens = defaultdict[int, bytes](new_token)
         result = RestoreResult()
 
@@ -210,15 +216,17 @@ async def restore(
             result = _add_page(result, page)
             # The next page needs a new token. Only a retry of this page may repeat it.
             del tokens[partition]
+            if progress is not None:
+                progress(0 if is_check else result.restored)
             return page.next
 
         cursor = await walk(step)
         return result, cursor
 
     if dry_run:
-        return await run(with_overdue=overdue == "deliver", dry_run=True)
+        return await run(with_overdue=overdue == "deliver")
     if overdue is None:
-        counted, cursor = await run(with_overdue=False, dry_run=True)
+        counted, cursor = await run(with_overdue=False, is_check=True)
         _check_no_overdue(counted)
         if cursor is not None:
             raise InvalidArgument(
@@ -227,4 +235,4 @@ async def restore(
             )
     # If `overdue` was not given, deliver the events that have fallen due since the check above.
     # They are only moments late.
-    return await run(with_overdue=overdue != "skip", dry_run=False)
+    return await run(with_overdue=overdue != "skip")

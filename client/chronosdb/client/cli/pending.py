@@ -193,9 +193,9 @@ def cancel(
     period = CancelPeriod()
     number = None
     try:
-        number = app.run(
-            lambda db: db.cancel_where(topic, **where, dry_run=dry_run, period=period, **reach)
-        )
+        with app.output.steps("counting" if dry_run else "cancelling", None) as show:
+            options = {"dry_run": dry_run, "period": period, "progress": show, **where, **reach}
+            number = app.run(lambda db: db.cancel_where(topic, **options))
     finally:
         undo = None if dry_run or number == 0 else _undo_command(topic, period, where)
         if undo and number is None:
@@ -283,7 +283,8 @@ def restore(
         raise click.UsageError("No events selected: pass --cancel-id or --since.")
     where |= {"since": since_ms, "until": until_ms, "overdue": overdue, "dry_run": dry_run}
     try:
-        result = app.run(lambda db: db.restore_cancelled(topic, **where))
+        with app.output.steps("counting" if dry_run else "restoring", None) as show:
+            result = app.run(lambda db: db.restore_cancelled(topic, **where, progress=show))
     except Conflict as error:
         if "overdue" not in error.details:
             raise
