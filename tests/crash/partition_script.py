@@ -7,7 +7,7 @@ publish must survive any power cut, whichever recent state of the view store sur
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Final, final
 
@@ -31,6 +31,7 @@ from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement, SettleProposal
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft import LATEST_LEVEL, FeatureLevel
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
 from chronosdb.testing.threads import InlineThreads
@@ -142,7 +143,8 @@ class PartitionScript:
                 await self._one_life(epoch)
 
     async def _one_life(self, epoch: int) -> None:
-        loop, partition = self._open()
+        # Most runs are upgraded between two lives, which converts the stored timers.
+        loop, partition = self._open(LATEST_LEVEL if epoch > self._seed % 3 else FeatureLevel.BASE)
         orderly = self._rng.random() < 0.4
         began = trio.Event()
         partition.begin_epoch("n1", epoch, lambda _: began.set())
@@ -178,7 +180,7 @@ class PartitionScript:
             if self._rng.random() < 0.7:
                 await trio.sleep(self._rng.choice((0.001, 0.03, 0.2, 1.5)))
 
-    def _open(self) -> tuple[CommitLoop, Partition]:
+    def _open(self, level: int) -> tuple[CommitLoop, Partition]:
         env = Environment(
             clock=self._clock, disk=self._disk, threads=self._threads, random=self._rng
         )
@@ -197,7 +199,7 @@ class PartitionScript:
             options=COMMIT,
             retention=self._retention,
             on_dead_letters=lambda _partition, _letters: None,
-            context=bare_context,
+            context=lambda identity: replace(bare_context(identity), feature_level=lambda: level),
         )
         partition = plan.serve(plan.open_replica(None), None, may_send=lambda: True)
         log = partition.history().log
@@ -222,6 +224,8 @@ class PartitionScript:
                 message_id = rng.choice(list(truth.sent))
             payload = truth.sent.setdefault(message_id, message_id * rng.choice((0, 5, 50)))
             due_ms = START_MS + int(message_id) * 379 % 12_000
+            if int(message_id) % 4 == 3:
+                due_ms += int(message_id) * 37 % 365 * 86_400_000
             rows.append(Row(message_id, due_ms, self._key_of(message_id), b"", payload))
 
         def stored(answer: Placement | ChronosError) -> None:
@@ -322,7 +326,9 @@ class PartitionScript:
         replayed(disk)
         part = store.namespaced(IDENTITY.log_id)
         trusted = acknowledged_lsn(part, IDENTITY.log_id)
-        log = Log.open(disk, DIRECTORY, LOG, log_id=IDENTITY.log_id, durable_lsn=trusted)
+        log = Log.open(
+            disk, DIRECTORY, LOG, log_id=IDENTITY.log_id, durable_lsn=trusted, quick=True
+        )
         state = PartitionState(log, IDENTITY.log_id, part, now_ms)
         state.recover()
         return log, state

@@ -97,12 +97,14 @@ async def _costs(row, count, meter):
     return costs
 
 
+def costs_of(row, count, meter=lines):
+    """Return the costs of each phase of a row."""
+    return trio.run(_costs, row, count, meter, clock=MockClock(autojump_threshold=0))
+
+
 def growth(name, count, meter=lines):
     """Return by phase how the cost per item grows from a tenth of `count`, and what grows most."""
-    few, many = (
-        trio.run(_costs, ROWS[name][0], size, meter, clock=MockClock(autojump_threshold=0))
-        for size in (count // 10, count)
-    )
+    few, many = (costs_of(ROWS[name][0], size, meter) for size in (count // 10, count))
     found = {}
     for phase, costs in many.items():
         linear = Counter({where: 10 * cost for where, cost in few[phase].items()})

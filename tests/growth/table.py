@@ -11,6 +11,7 @@ from functools import partial
 
 import trio
 
+from bench.reminders import PARTITIONS, YEAR_MS, Reminders
 from chronosdb.client import Event
 from chronosdb.wire import messages as m
 from tests.support.secured import ADMIN_TOKEN
@@ -162,6 +163,44 @@ async def deliveries(mode, fail, node, db, count):
         yield "remove"
 
 
+async def reminders(span_ms, node, db, count):
+    """The usual dataset of `bench`, squeezed into `span_ms`, and saved by many checkpoints."""
+    await db.create_topic("t", PARTITIONS)
+    yield SETUP
+    first_ms = node.now_ms + 86_400_000
+    year = Reminders(count, 0)
+    events = [year.event(number) for number in range(count)]
+    for start in range(0, count, count // 10):
+        batch = [
+            Event(
+                payload=b"",
+                schedule_ts=first_ms + one.schedule_ts * span_ms // YEAR_MS,
+                message_id=one.message_id,
+                key=one.key,
+            )
+            for one in events[start : start + count // 10]
+        ]
+        await db.publish_many("t", batch)
+        await db.cancel_many("t", [(one.message_id, one.key) for one in batch[::11]])
+        for one in batch[1::110]:
+            await db.reschedule("t", one.message_id, at=one.schedule_ts + 1, key=one.key)
+        await node.advance(31_000)
+    yield "add"
+    await _restart(node, db)
+    yield "restart"
+    half = {"start": first_ms, "end": first_ms + span_ms // 2}
+    counted = await db.count_pending("t", **half)
+    yield "count"
+    assert len([one async for one in db.pending("t", **half)]) == counted
+    yield "list"
+    since_ms = node.now_ms
+    assert await db.cancel_where("t", **half) == counted
+    assert (await db.restore_cancelled("t", since=since_ms)).restored == counted
+    yield "use"
+    await db.delete_topic("t")
+    yield "remove"
+
+
 async def schedules(node, db, count):
     await db.create_topic("t")
     yield SETUP
@@ -238,6 +277,7 @@ ROWS = {
     "keys of a fair group": (partial(deliveries, "fair", False), 1000),
     "leases": (partial(deliveries, "shared", False), 1000),
     "retries": (partial(deliveries, "shared", True), 1000),
+    "reminders": (partial(reminders, YEAR_MS), 20_000),
     "schedules": (schedules, 1000),
     "webhooks": (webhooks, 250),
     "users": (users, 1000),

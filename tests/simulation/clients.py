@@ -114,7 +114,7 @@ class Publisher(Actor):
         now_ms = self.world.now_ms
         ahead_ms = r.choice((-1000, 0, 1, 50, *[r.randint(0, self.world.swarm.horizon_ms)] * 4))
         due_ms = None if r.random() < 0.1 else self.world.soon(ahead_ms)
-        if r.random() < 0.03:
+        if r.random() < self.world.swarm.distant:
             due_ms = now_ms + r.randint(1, 400) * _DAY_MS
         return Event(
             payload=r.randbytes(r.randint(0, self.world.swarm.payload_max)),

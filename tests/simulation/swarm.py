@@ -93,6 +93,8 @@ class Swarm:
     dropped: float
     #: The fraction of events with an expiry time.
     expiring: float
+    #: The fraction of events that are due within 400 days, long after the run.
+    distant: float
     #: The fraction of publishes that use acks="leader".
     hasty: float
     #: The enabled fault kinds, with the mean seconds between faults.
@@ -226,6 +228,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         nacked=r.choice((0, 0, 0.05, 0.3)),
         dropped=r.choice((0, 0, 0.05, 0.2)),
         expiring=more.choice((0, 0, 0.1, 0.5)),
+        distant=0.5 if seed % 7 == 5 else 0.03,
         hasty=hasty,
         faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic")
         | _bad_disk_faults(seed, topic)

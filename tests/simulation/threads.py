@@ -86,6 +86,9 @@ class SteppedThreads:
         else:
             self._commit = report_later(partial(self.run, write), done)
 
+    def process_cpu_s(self) -> float:
+        return 0.0
+
     def loop_cpu_s(self) -> float:
         return 0.0
 

@@ -67,6 +67,10 @@ class InlineThreads(Threads):
             report_now(write, done)
 
     @override
+    def process_cpu_s(self) -> float:
+        return 0.0
+
+    @override
     def loop_cpu_s(self) -> float:
         return 0.0
 

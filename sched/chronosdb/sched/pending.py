@@ -122,6 +122,10 @@ class PendingSet:
         if len(offsets) <= _FEW:
             present = [offset >= 0 and offset in self._bitmap for offset in offsets.tolist()]
             return np.array(present) if False in present else None
+        start = offsets.item(offsets.argmin())
+        stop = offsets.item(offsets.argmax()) + 1
+        if start >= 0 and self.count_between(start, stop) == stop - start:
+            return None
         requested = _bitmap_of(np.sort(offsets))  # A bitmap is built faster in order.
         found = self._bitmap & requested
         if len(found) == len(requested):

@@ -219,7 +219,30 @@ async def test_logs_are_closed_off_the_event_loop(node, client, db) -> None:
     async with trio.open_nursery() as nursery:
         with node.threads.held("close"):
             nursery.start_soon(db.delete_topic, "t")
-            await trio.sleep(1)
+            await trio.sleep(0.5)
             assert folders(node) == ["1-0"]
             await db.ping()
     assert folders(node) == []
+
+
+async def test_a_deletion_does_not_wait_for_a_slow_removal(node, client, db) -> None:
+    await client.publish(event("a"))
+    with node.threads.held("next"), trio.fail_after(2):
+        await db.delete_topic("t")
+        await db.create_topic("t")
+        assert not (await db.publish("t", b"new", message_id="a")).duplicate
+        assert "1-0" in folders(node)
+    await trio.sleep(0.1)
+    assert folders(node) == ["2-0"]
+
+
+async def test_a_start_finishes_a_removal_that_a_stop_has_interrupted(node, db) -> None:
+    await db.create_topic("wide", 16)
+    async with trio.open_nursery() as nursery:
+        with node.threads.held("next"):
+            await db.delete_topic("wide")
+            nursery.start_soon(node.stop)
+            await trio.sleep(0.1)
+    assert "2-15" in folders(node)
+    await node.start()
+    assert not any(name.startswith("2-") for name in folders(node))

@@ -101,6 +101,29 @@ async def test_a_new_group_makes_forgotten_events_unfinished(node, db):
     ]
 
 
+async def test_a_search_holds_up_no_publish_and_does_not_cancel_it(node, db):
+    await db.update_topic("t", dedup_window_ms=1000 * WINDOW_S)
+    await db.publish("t", b"", message_id="job")
+    await age(node, db)
+    await db.create_group("t", "late")
+
+    async def cancel():
+        assert (await db.cancel("t", "job")).outcome == "already_fired"
+
+    async with trio.open_nursery() as nursery:
+        with node.threads.held(""), trio.fail_after(1):  # The search's steps have no name.
+            nursery.start_soon(cancel)
+            await trio.sleep(0.1)
+            await db.publish("t", b"new", message_id="job", after="1h")
+            assert nursery.child_tasks
+    assert (await db.get("t", "job")).state == "pending"
+
+
+async def test_it_is_found_among_many_unknown_ids(aged):
+    names = [*((f"no-{n}", None) for n in range(300)), ("job", None)]
+    assert [one is not None for one in await aged.get_many("t", names)] == [False] * 300 + [True]
+
+
 async def test_a_backlog_is_found_while_it_is_indexed_in_steps(node, aged, monkeypatch):
     await aged.publish_many("t", [Event(payload=b"", message_id=f"e{n}") for n in range(60)])
     await node.restart()

@@ -52,6 +52,9 @@ class Rows:
     def namespaced(self, _prefix: bytes) -> Rows:
         return self
 
+    def scan(self, _start: bytes):
+        return iter([(b"meta", b"")])
+
     def delete_range(self, _start: bytes) -> None:
         if self._disk.free_bytes(DATA.path) < 4000:
             raise ViewsUnavailable("No space left on device")

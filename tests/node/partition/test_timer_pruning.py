@@ -4,8 +4,9 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.node.partition.views import timer_pruning
+from chronosdb.node.partition.views import slices, timer_runs
 from tests.support.in_process import START_MS
+from tests.support.timers import count_indexed
 
 COUNT = 70
 
@@ -28,14 +29,16 @@ async def reschedule(db, day):
 
 def stored(node):
     [partition] = node.partitions()
-    return partition.timers.read_rows(b"", 10_000, 10_000)[0][0].size
+    return count_indexed(partition.timers)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("step", [5, 1000])
 @pytest.mark.parametrize("change", [replace, reschedule])
 async def test_only_the_live_timers_stay_stored(node, db, monkeypatch, change, step):
-    monkeypatch.setattr(timer_pruning, "_STEP_ROWS", step)
+    monkeypatch.setattr(slices, "_STEP_ROWS", step)
+    monkeypatch.setattr(timer_runs, "PAGE_TIMERS", step)
+    monkeypatch.setattr(timer_runs, "_STEP_PAGES", 1)
     await db.publish("t", b"", at=due_ms(0, 0))  # It shares a row with timers that change.
     await replace(db, 0)
     for day in (1, 2):

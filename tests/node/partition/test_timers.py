@@ -5,8 +5,10 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import numpy as np
+import pytest
 
 from chronosdb.node.partition.stored.view import Cut
+from chronosdb.node.partition.views import timer_runs
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import MemoryKV
@@ -45,6 +47,11 @@ def test_a_second_checkpoint_at_the_same_lsn_hides_no_timers():
         store.write(timers.begin_checkpoint(Cut(100)).puts)
         assert listed(timers) == list(range(5))
         timers.end_checkpoint()
+
+
+@pytest.fixture(autouse=True)
+def _small_pages(monkeypatch):
+    monkeypatch.setattr(timer_runs, "PAGE_TIMERS", 16)
 
 
 def partly_loaded() -> tuple[MemoryKV, Timers]:
@@ -104,8 +111,8 @@ def test_overdue_cancelled_timers_are_skipped_during_recovery(monkeypatch):
     timers = Timers(store, later_ms, TimerMemory(64 * 16))
     timers.load(0)
     timers.fill()
-    reads = Mock(wraps=store.scan)
-    monkeypatch.setattr(store, "scan", reads)
+    reads = Mock(wraps=store.get_many)
+    monkeypatch.setattr(store, "get_many", reads)
     assert timers.expire(later_ms, 100).offsets.tolist() == [990, 991, 992, 993, 994]
     assert reads.call_count <= 1
 
@@ -121,8 +128,7 @@ def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers():
     loaded = len(timers.wheel)
     timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded))
     assert not timers.wheel
-    puts, deletes, [stale] = timers.begin_checkpoint(Cut(200))
+    puts, deletes, _ = timers.begin_checkpoint(Cut(200))
     store.write(puts, deletes)
-    store.delete_range(*stale)
     timers.end_checkpoint()
     assert fired(timers) == list(range(loaded, 1000))

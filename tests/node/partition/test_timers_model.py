@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
@@ -11,10 +13,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.view import Cut
+from chronosdb.node.partition.views import slices, timer_index, timer_runs
 from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS
-from chronosdb.node.partition.views.slices import Portion
+from chronosdb.node.partition.views.timer_index import Portion
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
+from chronosdb.raft import FeatureLevel
 from chronosdb.wal import MemoryKV
 from tests.node.partition.support import columns, rows_of
 from tests.support.timers import timers_between
@@ -29,19 +33,35 @@ waits = st.one_of(
     st.integers(0, 4),
     st.sampled_from([SLICE_MS - 1, SLICE_MS, 3 * SLICE_MS, 1 << 30]),
     st.integers(0, 40),
+    st.integers(0, 365 * DAY_MS),
 )
 masks = st.integers(0, 255)
 
 
 class TimersAgainstADictionary(RuleBasedStateMachine):
-    """Interleaves timer changes with partial checkpoints, partial loads and crashes."""
+    """Interleaves timer changes with partial checkpoints, partial loads, an upgrade and crashes."""
 
-    @initialize(nbytes=st.sampled_from([64, 160, 1 << 20]))
-    def start(self, nbytes: int) -> None:
+    def __init__(self):
+        super().__init__()
+        self.stack = ExitStack()
+        small = {"PAGE_TIMERS": 2, "_TIER_BITS": 1, "_STEP_PAGES": 2, "_STEPS": 1}
+        self.stack.enter_context(patch.multiple(timer_runs, **small))
+        self.stack.enter_context(patch.object(slices, "_STEP_ROWS", 2))
+        self.stack.enter_context(patch.object(timer_index, "_OUTDATED_MIN", 2))
+        self.listing = self.stack.enter_context(ExitStack())
+        #: An open snapshot, and the timers that were pending when it was taken.
+        self.snapshot = None
+
+    def teardown(self):
+        self.stack.close()
+
+    @initialize(nbytes=st.sampled_from([64, 160, 1 << 20]), level=st.sampled_from([6, 7]))
+    def start(self, nbytes: int, level: int) -> None:
+        self.level = level
         self.memory = TimerMemory(nbytes)
         self.now_ms = START_MS
         self.store = MemoryKV()
-        self.timers = Timers(self.store, self.now_ms, self.memory)
+        self.timers = Timers(self.store, self.now_ms, self.memory, lambda: self.level)
         self.count = 0
         #: When each pending event is due.
         self.pending: dict[int, int] = {}
@@ -51,11 +71,13 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.lsn = self.saved_lsn = 0
         self.saving: Iterator[tuple[bytes, bytes]] | None = None
         self.written: Rows = []
-        self.loading: list[Portion] | None = None
+        self.loading: Portion | None = None
 
     def do(self, kind: str, due: Due) -> None:
         self.log.append((kind, due))
         self.lsn += 1
+        for offset in due.offsets.tolist() if self.snapshot else ():
+            self.snapshot[1].pop(offset, None)
         apply(self.timers, kind, due)
         self.timers.place()
 
@@ -130,7 +152,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     @rule()
     def begin_checkpoint(self) -> None:
         self.unsaved_log, self.log = self.log, []
-        self.saving, spent, [self.stale] = self.timers.begin_checkpoint(Cut(self.lsn))
+        self.saving, spent, self.stale = self.timers.begin_checkpoint(Cut(self.lsn))
         self.rows = list(self.saving)
         self.spent = list(spent)
         self.saving_lsn = self.lsn
@@ -144,8 +166,10 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def end_checkpoint(self) -> None:
         self.write_checkpoint()
         self.counters_match()
+        self.pending_events_match()
         self.timers.end_checkpoint()
-        self.store.delete_range(*self.stale)
+        for stale in self.stale:
+            self.store.delete_range(*stale)
         self.unsaved_log = []
         self.saving = None
 
@@ -153,25 +177,40 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     @rule()
     def begin_to_load(self) -> None:
         if self.timers.has_capacity:
-            self.loading = [
-                part
-                for portion in self.timers.read(self.timers.missing())
-                for part in portion.parts(2)
-            ]
+            with self.timers.missing() as view:
+                self.loading = self.timers.read(view)
 
     @precondition(lambda self: self.loading is not None)
     @rule()
     def end_loading(self) -> None:
         assert self.loading is not None
-        for portion in self.loading:
-            self.timers.load_portion(portion)
+        self.timers.load_portion(self.loading)
         self.loading = None
 
-    @precondition(lambda self: self.loading)
+    @precondition(lambda self: self.saving is None and self.loading is None)
+    @rule(batches=st.lists(st.lists(waits, min_size=1, max_size=5), min_size=1, max_size=4))
+    def publish_through_checkpoints(self, batches) -> None:
+        for batch in batches:
+            self.publish(batch)
+            self.begin_checkpoint()
+            self.end_checkpoint()
+
+    @precondition(lambda self: self.saved_lsn)
     @rule()
-    def continue_loading(self) -> None:
-        assert self.loading is not None
-        self.timers.load_portion(self.loading.pop(0))
+    def finalize_the_upgrade(self) -> None:
+        self.level = FeatureLevel.V7
+
+    @rule()
+    def begin_or_end_a_slow_read(self) -> None:
+        if self.snapshot is None:
+            view = self.listing.enter_context(self.timers.index.reading((0, 0), 2 * START_MS))
+            self.snapshot = view, dict(self.pending)
+            return
+        view, unchanged = self.snapshot
+        found = {(offset, due_ms) for due_ms, offset in rows_of(view.first(10_000).due)}
+        assert found >= unchanged.items()
+        self.listing.close()
+        self.snapshot = None
 
     @precondition(lambda self: self.saving is None and self.loading is None)
     @rule(wait=waits)
@@ -191,8 +230,8 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         if self.saving is not None and written:
             self.write_checkpoint()
             again = self.log
-        self.saving = self.loading = None
-        self.timers = Timers(self.store, self.now_ms, self.memory)
+        self.saving = self.loading = self.snapshot = None
+        self.timers = Timers(self.store, self.now_ms, self.memory, lambda: self.level)
         self.timers.load(self.saved_lsn)
         if not self.timers.counts.load(self.saved_lsn + stale_counters):
             self.timers.recount()
@@ -211,11 +250,15 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             starts = [due_ms // step * step for due_ms in self.pending.values()]
             counts = self.timers.counts.reader().count([axis])
             assert counts.tolist() == [starts.count(start) for start in axis[:-1]]
+        start_ms = (self.now_ms // MINUTE_MS + 1) * MINUTE_MS
+        period = range(start_ms, start_ms + 200 * DAY_MS)
+        total = self.timers.counts.reader().total(period.start, period.stop)
+        assert total == sum(due_ms in period for due_ms in self.pending.values())
 
     @invariant()
     def pending_events_match(self) -> None:
         shown = [
-            row for due in timers_between(self.timers, 0, START_MS * 2) for row in rows_of(due)
+            row for due in timers_between(self.timers, 0, START_MS * 2, 7) for row in rows_of(due)
         ]
         assert shown == sorted((due_ms, offset) for offset, due_ms in self.pending.items())
 

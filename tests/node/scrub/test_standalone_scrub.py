@@ -3,10 +3,12 @@
 import errno
 from itertools import pairwise
 from random import Random
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from chronosdb.node.partition.views.timer_index import Live
 from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wal.scrub import STEP_BYTES
@@ -140,9 +142,9 @@ async def test_the_scrub_goes_on_with_a_full_disk(node, db):
 
 async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(node, db):
     await fill(db)
-    await node.restart()
-    rows = [key for key, _ in node.views.store.scan() if b"timer:row:" in key]
-    node.views.store.write((), [rows[7]])
+    with patch.object(Live, "valid", lambda _, due: due.where(due.offsets != 7)):
+        await node.stop()
+    await node.start()
     await until(lambda: node.died)
     [error] = await node.failure()
     assert isinstance(error, ViewsCorrupt)

@@ -30,6 +30,8 @@ from chronosdb.wire import messages as m
 
 #: The events of one page, unless a single event is larger.
 _PAGE_BYTES: Final = 1024 * 1024
+#: The events of a page that are restored by one record, in steps of heavy work.
+_STEP_EVENTS: Final = 512
 
 
 class Restorer:
@@ -77,7 +79,9 @@ class Restorer:
                 has_ended = False
                 at_ms = found.times_ms.item(last)
                 mark = found.marks.item(last)
-            counts = await self._restore_page(leader, request, found, batch)
+            for start_row in range(0, batch.count, _STEP_EVENTS):
+                rows = slice(start_row, min(batch.count, start_row + _STEP_EVENTS))
+                counts += await self._restore_step(leader, request, found, batch, rows)
         if not request.has_filter:
             counts["forgotten"] += sum(one <= mark for one in found.deleted)
         oldest = await leader.events.in_thread(history.oldest)
@@ -88,13 +92,24 @@ class Restorer:
             None if has_ended else m.ReplayPlace(start.until, at_ms, mark, start.topic),
         )
 
-    async def _restore_page(
-        self, leader: Partition, request: m.RestoreCancelled, found: Cancels, published: EventBatch
+    async def _restore_step(
+        self,
+        leader: Partition,
+        request: m.RestoreCancelled,
+        page: Cancels,
+        events: EventBatch,
+        span: slice,
     ) -> Counter[str]:
-        """Restore what can be restored of `published`, the first events of `found`; count outcomes."""
-        batch = await _with_latest_dues(leader, found.offsets, published)
-        offsets = found.offsets[: batch.count].tolist()
-        ids = batch.ids()
+        """Restore what can be restored of some events of a page, and count the outcomes."""
+        await leader.give_way()
+        found = page.part(span)
+        builder = BatchBuilder()
+        builder.add(events, span.start, span.stop)
+        published = EventBatch(builder.build())
+        batch = published.with_due(
+            await leader.read(latest_dues, leader.history(), found.offsets, published)
+        )
+        offsets = found.offsets.tolist()
         # Only an undo leaves alone the events that were cancelled again.
         undone = [
             cancel_results.Cancelled(offset, batch.key(row), found.marks.item(row))
@@ -102,8 +117,36 @@ class Restorer:
         ]
         find_barred = partial(cancel_results.repeated, undone)
         barred = await leader.read(find_barred, leader.stored_results)
+        outcomes = await self._outcomes(leader, request, found, batch, barred)
+        counts = Counter(filter(None, outcomes))
+        # A repeated request finds the ids of its first attempt in use, and gets that count again.
+        rows = {row: offsets[row] for row, one in enumerate(outcomes) if one == "restored"}
+        if not request.dry_run and (rows or counts["id_in_use"]):
+            token = request.token + (b" %d" % span.start if span.start else b"")
+            restore = partial(
+                RestoreProposal, published, rows, token, latest=batch, barred=find_barred
+            )
+            await leader.give_way()
+            stored: int = await await_callback(lambda done: leader.submit(restore(done)))
+            counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
+            counts["restored"] = stored
+        return counts
+
+    async def _outcomes(
+        self,
+        leader: Partition,
+        request: m.RestoreCancelled,
+        found: Cancels,
+        batch: EventBatch,
+        barred: set[int],
+    ) -> list[str | None]:
+        """Name what a restore does with each event. None means that the request does not select it."""
+        offsets = found.offsets.tolist()
+        ids = batch.ids()
+        await leader.give_way()
         holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
+        await leader.give_way()
         schedules = self._metadata.view.schedules
         now_ms = leader.now_ms
         window_start_ms = leader.times.before(now_ms - leader.dedup_window_ms)
@@ -130,23 +173,7 @@ class Restorer:
             }
             return next((name for name, applies in reasons.items() if applies), "restored")
 
-        outcomes = [outcome(row) for row in range(batch.count)]
-        counts = Counter(filter(None, outcomes))
-        # A repeated request finds the ids of its first attempt in use, and gets that count again.
-        rows = {row: offsets[row] for row, one in enumerate(outcomes) if one == "restored"}
-        if not request.dry_run and (rows or counts["id_in_use"]):
-            restore = partial(
-                RestoreProposal,
-                published,
-                rows,
-                request.token,
-                latest=batch,
-                barred=find_barred,
-            )
-            stored: int = await await_callback(lambda done: leader.submit(restore(done)))
-            counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
-            counts["restored"] = stored
-        return counts
+        return [outcome(row) for row in range(batch.count)]
 
     async def _used_at_home(self, leader: Partition, batch: EventBatch) -> set[int]:
         """Return the rows that a Kafka producer placed here, and whose home partition has the id."""
@@ -167,14 +194,9 @@ async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
     builder = BatchBuilder()
     is_full = False
     while builder.count < len(offsets) and not is_full:
-        for page in await leader.events.pages(offsets[builder.count :], nbytes):
+        for page in await leader.events.bulk.pages(offsets[builder.count :], nbytes):
             stop = fitting(page.batch, 0, page.batch.count, nbytes - builder.nbytes)
             builder.add(page.batch, 0, stop)
             if is_full := stop < page.batch.count or builder.nbytes >= nbytes:
                 break
     return EventBatch(builder.build())
-
-
-async def _with_latest_dues(leader: Partition, offsets: Int64s, batch: EventBatch) -> EventBatch:
-    due_ms = await leader.read(latest_dues, leader.history(), offsets[: batch.count], batch)
-    return batch.with_due(due_ms)

@@ -62,6 +62,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+#: How long the deletion of a topic waits for its files to be removed. The removal then goes on alone.
+_REMOVAL_WAIT_S: Final = 1.0
+
 #: Logs the transactions that have no input event. It holds no events.
 TRANSACTION_TOPIC: Final = "_transactions"
 #: Logs Kafka transactions, with a copy of their records. It holds no events either.
@@ -528,7 +531,8 @@ class Broker:
     async def _delete_topic(self, info: TopicInfo) -> None:
         async with self._changing.exclusive(info.name):
             await self._metadata.change(DeleteTopic(info.name, info.id))
-            await self._partition_manager.deleted(info)
+            with trio.move_on_after(_REMOVAL_WAIT_S):
+                await self._partition_manager.deleted(info)
         logger.info("topic %s was deleted", info.name)
 
 

@@ -13,7 +13,7 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.removal import remove_orphans, remove_partition
+from chronosdb.node.partition.removal import removal_steps, remove_orphans
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.node.partition.views.state import saved_meta
@@ -137,9 +137,9 @@ class PartitionOpener:
 
     async def remove(self, identity: PartitionId) -> None:
         """Delete a partition that is not open."""
-        await self._env.threads.run(
-            remove_partition, self._env.disk, self.data_dir, self.views, identity
-        )
+        steps = removal_steps(self._env.disk, self.data_dir, self.views, identity)
+        while await self._env.heavy.run(next, steps, False):
+            pass
         self._timer_memory.leave(identity.directory)
         self._timer_memory.dedup.release(identity.log_id)
         self.node_counters.leave(identity)

@@ -110,5 +110,8 @@ class PartitionManager(Protocol):
         ...
 
     async def deleted(self, info: TopicInfo) -> None:
-        """Wait until a deleted topic's partitions are removed from this node."""
+        """Wait until a deleted topic's partitions are removed from this node.
+
+        Cancelling the wait does not stop the removal.
+        """
         ...

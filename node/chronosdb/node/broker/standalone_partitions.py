@@ -174,14 +174,25 @@ class StandalonePartitions(PartitionManager):
 
     @override
     async def deleted(self, info: TopicInfo) -> None:
-        for index in range(info.partitions):
-            partition = self._partitions.pop((info.id, index), None)
-            if partition is not None:  # None if it was never used.
-                self.hooks.on_deposed(partition)
-                partition.stop()
-                await partition.closed.wait()
+        assert self._nursery is not None
+        keys = [(info.id, index) for index in range(info.partitions)]
+        used = [self._partitions.pop(key) for key in keys if key in self._partitions]
+        for partition in used:
+            self.hooks.on_deposed(partition)
+            partition.stop(checkpoint=False)
+        if used:
+            removed = trio.Event()
+            self._nursery.start_soon(self._remove, used, removed)
+            await removed.wait()
+
+    async def _remove(self, partitions: list[Partition], removed: trio.Event) -> None:
+        """Delete the data of stopped partitions. If the node stops, its next start does the rest."""
+        for partition in partitions:
+            await partition.closed.wait()
+            if not self._stopping.is_set():
                 await self._opener.remove(partition.id)
                 self._guard.forget(partition.id)
+        removed.set()
 
     async def _open(self, info: TopicInfo, index: int) -> None:
         """Open a partition unless it is open. Two writers would corrupt its log.
@@ -201,7 +212,7 @@ class StandalonePartitions(PartitionManager):
             plan = self._opener.opening(identity, info)
             synced = self._guard.synced(identity)
             try:
-                replica = await self._env.threads.run(plan.open_replica, None, synced.value)
+                replica = await self._env.heavy.run(plan.open_replica, None, synced.value)
             except LogCorrupt as error:
                 error.add_note(self._guard.remedy)
                 raise

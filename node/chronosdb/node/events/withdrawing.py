@@ -23,7 +23,10 @@ from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.partition.writing.changes import Fields, Hint
+from chronosdb.node.partition.writing.deciding import READ_ERRORS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.split_messages import EraseLoans, StopLoans
 from chronosdb.sched import RunSet
@@ -36,6 +39,9 @@ _PAGE_POSITIONS: Final = 8192
 #: How long a stop waits for dead letters that were already being stored, and how often it looks.
 _LETTERS_S: Final = 2.0
 _LETTERS_POLL_S: Final = 0.02
+#: A request that cancels more than `_FEW_IDS` is heavy work, with steps of `_STEP_IDS`.
+_FEW_IDS: Final = 8
+_STEP_IDS: Final = 128
 
 
 class Withdrawer:
@@ -142,7 +148,11 @@ class Withdrawer:
     async def cancel_many(self, leader: Partition, request: m.CancelMany) -> m.CancelledMany:
         """Cancel several ids' events, or do as `withdraw_one` does, with few records and searches."""
         names = request.events
-        outcomes: list[Outcome] = await await_callback_in_time(partial(_cancel_all, leader, names))
+        outcomes: list[Outcome] = []
+        for at in range(0, len(names), _STEP_IDS):
+            some = names[at : at + _STEP_IDS]
+            hints = await _find_pending(leader, some) if len(names) > _FEW_IDS else {}
+            outcomes += await await_callback_in_time(partial(_cancel_all, leader, some, hints))
         if not request.queued:
             return m.CancelledMany(NO_REQUEST, list(outcomes))
         offsets = await leader.read(leader.newest, [message_id for message_id, _ in names])
@@ -350,9 +360,30 @@ def _has_unsettled(leader: Partition, name: str, positions: RunSet) -> bool:
     return any(starmap(cursor.unsettled, positions))
 
 
+async def _find_pending(
+    leader: Partition, names: Sequence[tuple[bytes, bytes | None]]
+) -> dict[int, Hint]:
+    """Find the pending events of some ids and keys in bulk, and return them by their index."""
+    await leader.give_way()
+    offsets = enumerate(await leader.offsets_of([message_id for message_id, _ in names]))
+    found = {i: at for i, at in offsets if at is not None and at in leader.timers.pending}
+    keyed = sorted({at for i, at in found.items() if names[i][1] is not None})
+    fields: dict[int, Fields] = {}
+
+    def note(first: int, page: Page) -> None:
+        for row in range(page.batch.count):
+            fields[keyed[first + row]] = Fields.of(page.batch, row)
+
+    with suppress(*READ_ERRORS):  # The cancel that needs such an event reports the error.
+        await leader.events.bulk.visit(np.array(keyed, np.int64), note)
+    await leader.give_way()
+    return {i: Hint(at, fields.get(at)) for i, at in found.items()}
+
+
 def _cancel_all(
     leader: Partition,
     names: Sequence[tuple[bytes, bytes | None]],
+    hints: dict[int, Hint],
     done: Callable[[list[Outcome] | ChronosError], None],
 ) -> None:
     """Cancel the pending events of some ids and keys. Call `done` once, when all have a result."""
@@ -368,7 +399,7 @@ def _cancel_all(
             done(errors[0] if errors else [outcomes[at] for at in range(len(names))])
 
     for i, (message_id, key) in enumerate(names):
-        leader.change(message_id, None, partial(note, i), key)
+        leader.change(message_id, None, partial(note, i), key, hint=hints.get(i))
 
 
 def _page_size(leader: Partition) -> int:

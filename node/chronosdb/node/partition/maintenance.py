@@ -52,7 +52,7 @@ def maintenance(
         name=name,
     )
     copies = CopyRemover(
-        env.threads,
+        env,
         state,
         identity,
         ancestry=lambda: context().ancestry,
@@ -62,11 +62,11 @@ def maintenance(
         rewriting=rewriting,
         save=save,
     )
-    chores = KeyIndexer(env.threads, state, name), remover
+    chores = KeyIndexer(env, state, name), remover
     ancestry = context().ancestry
     is_hiding = ancestry.splits and state.hidden.partitions != ancestry.partitions
     return Indexer(
-        env.threads,
+        env,
         state.index,
         shared,
         name,

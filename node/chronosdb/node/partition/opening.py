@@ -118,9 +118,15 @@ class OpenPartition:
         log = self._open_log(
             store, max(checkpointed_lsn, synced_lsn) if committed_lsn is None else 0
         )
-        now_ms = self.env.clock.now_ms()
-        watch = self.env.disk_watch
-        state = PartitionState(log, identity.log_id, store, now_ms, self.timer_memory, watch=watch)
+        state = PartitionState(
+            log,
+            identity.log_id,
+            store,
+            self.env.clock.now_ms(),
+            self.timer_memory,
+            watch=self.env.disk_watch,
+            feature_level=self.context(identity).feature_level,
+        )
         try:
             end_lsn = log.end_lsn if committed_lsn is None else min(committed_lsn, log.end_lsn)
             if (replayed := state.recover(end_lsn)) and state.is_rebuilt:
@@ -153,7 +159,12 @@ class OpenPartition:
             known_lsn, durable_lsn(store, log_id) if self.options.fsync != "periodic" else 0
         )
         log = Log.open(
-            self.env.disk, self.directory, self.log_options, log_id=log_id, durable_lsn=trusted
+            self.env.disk,
+            self.directory,
+            self.log_options,
+            log_id=log_id,
+            durable_lsn=trusted,
+            quick=True,
         )
         log.on_discard = partial(self.loop.void, self.directory)
         if log.recovery.torn_bytes:

@@ -44,6 +44,7 @@ from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, 
 from chronosdb.node.partition.writing.changes import (
     ChangeOutcome,
     ChangeProposal,
+    Hint,
 )
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions, Committer
@@ -69,12 +70,13 @@ from chronosdb.node.partition.writing.transactions import (
     ReceiveProposal,
     Transaction,
 )
+from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.gc_tuning import weakly
+from chronosdb.node.runtime.gc_tuning import drop_frames, weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, RunSet
-from chronosdb.wal import Log, LogOptions
+from chronosdb.wal import Log, LogOptions, WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
@@ -106,6 +108,9 @@ class Partition:
     through `deliveries`.
     """
 
+    #: For tasks that end with the committer. It is set before the committer takes its first turn.
+    _nursery: trio.Nursery
+
     def __init__(
         self,
         env: Environment,
@@ -132,11 +137,11 @@ class Partition:
         self.dedup_window_ms = options.dedup_window_ms
         self._use_state(state)
         name = f"{identity.topic}/{identity.partition}"
-        self.events = Fetcher(env.threads, identity.log_id, state, reads)
+        self.events = Fetcher(env, identity.log_id, state, reads)
         self._log = log
         self.log_lock = log_lock
         self._replication = replication
-        self._threads = env.threads
+        self._env = env
         self._closing = loop.closing
         self._max_batch_bytes = max_batch_bytes
         self.relay_gate = RelayGate()
@@ -203,11 +208,11 @@ class Partition:
             context=lambda: context,
         )
         self.trimmer = LogTrimmer(
-            env.threads,
+            env,
             self._log,
             self._state,
             self._committer,
-            events=self.events,
+            events=self.events.bulk,
             counters=self.counters,
             limits=retention,
             window_ms=options.dedup_window_ms,
@@ -398,14 +403,14 @@ class Partition:
         self._committer.reconfigure(options, limits)
         self.trimmer.reconfigure(retention, options.dedup_window_ms)
 
-    def stop(self) -> None:
-        """Begin a clean shutdown: finish queued writes, write a checkpoint and close the log."""
+    def stop(self, *, checkpoint: bool = True) -> None:
+        """Begin a clean shutdown: finish queued writes, write a `checkpoint` and close the log."""
         if self._replication is None:
             self.deliveries.hand_over()
         self._stopping = True
         self.trimmer.stop()
         self.deliveries.stop()
-        self._committer.stop()
+        self._committer.stop(checkpoint=checkpoint)
 
     def depose(self, error: ChronosError) -> None:
         """Step down as partition leader, and fail all waiting requests with `error`.
@@ -640,7 +645,7 @@ class Partition:
 
     def history(self) -> History:
         """Return read access to the committed log and its views, for replays and reports."""
-        return History(self._log, self.events, self._committer, self._state)
+        return History(self._log, self.events.bulk, self._committer, self._state)
 
     async def read(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a function that reads the views, such as `find`, without freezing the event loop.
@@ -648,9 +653,15 @@ class Partition:
         Raises:
             Overloaded: the partition stopped meanwhile.
         """
-        return await read_retrying(function, *args, resumed=self._check_serving)
+        return await read_retrying(function, *args, resumed=self.check_serving)
 
-    def _check_serving(self) -> None:
+    async def give_way(self) -> None:
+        """Wait before a step of heavy work on the event loop. Raises Overloaded after a stop."""
+        await self._env.heavy.give_way()
+        self.check_serving()
+
+    def check_serving(self) -> None:
+        """Raise Overloaded if the partition has stopped."""
         if self._stopping:
             raise Overloaded(f"topic {self.id.topic!r} stopped here during a read; try again")
 
@@ -738,6 +749,8 @@ class Partition:
         outcome: ChangeOutcome,
         key: bytes | None = None,
         offset: int | None = None,
+        *,
+        hint: Hint | None = None,
     ) -> None:
         """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None.
 
@@ -747,7 +760,28 @@ class Partition:
         Raises:
             Overloaded: the node is stopping.
         """
-        self._committer.submit(ChangeProposal(message_id, due_ms, outcome, key, offset))
+        proposal = ChangeProposal(
+            message_id, due_ms, outcome, key, offset, search=self._search, hint=hint
+        )
+        self._committer.submit(proposal)
+
+    def _search(self, proposal: ChangeProposal) -> None:
+        self._nursery.start_soon(self._change_old, proposal)
+
+    async def _change_old(self, proposal: ChangeProposal) -> None:
+        """Search the old events for a change's id, outside of any commit, and queue it again."""
+        try:
+            [old] = await self.read(self.events.old_offsets, [proposal.message_id])
+            proposal.searched(old)
+            self._committer.submit(proposal)
+        except ChronosError as error:
+            drop_frames(error)
+            proposal.refused(error)
+        except WalError as error:
+            proposal.refused(errors.from_log_error(error))
+        except trio.Cancelled:
+            proposal.refused(Overloaded(f"topic {self.id.topic!r} has stopped here; try again"))
+            raise
 
     def retry_now(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
         """Give a group's waiting retries new due times. Raises Overloaded or NotLeader."""
@@ -767,6 +801,7 @@ class Partition:
     async def _commit_until_stopped(self, scope: trio.CancelScope) -> None:
         """Run the committer and the indexer. Afterwards close the log, and end `serve`."""
         async with trio.open_nursery() as nursery:
+            self._nursery = nursery
             nursery.start_soon(self._indexer.run)
             await self._committer.run()
             nursery.cancel_scope.cancel()
@@ -774,7 +809,7 @@ class Partition:
         self._state.outbox.on_added = lambda _target: None
         async with self.trimmer.passing, self.log_lock, self._closing.logs:
             with trio.CancelScope(shield=True):
-                await self._threads.run(self._log.close)
+                await self._env.threads.run(self._log.close)
         self.closed.set()
         scope.cancel()
 

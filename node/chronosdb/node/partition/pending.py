@@ -7,10 +7,10 @@ that a range of millions does not block the event loop.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 import trio
@@ -18,18 +18,23 @@ import trio
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.partition.stored.carry import Bools
-from chronosdb.node.partition.stored.due import Due, Int64s, joined
+from chronosdb.node.partition.stored.due import Due, Int64s, Mark, joined
+from chronosdb.node.partition.stored.due import after as following
 from chronosdb.node.partition.stored.page import Page as EventPage
-from chronosdb.node.partition.views.slices import PARTS_MAX
+from chronosdb.node.partition.views.due_counts import MINUTE_MS
+from chronosdb.node.partition.views.timer_index import Portion
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.changes import CancelManyProposal
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.raft import FeatureLevel
+from chronosdb.wal import ViewsCorrupt
 from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
 
+T = TypeVar("T")
+
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
-_STEP: Final = 4096
-_STEP_MAX: Final = 4 * _STEP
+_STEP_MIN: Final = 256
+_STEP_MAX: Final = 16_384
 #: How often a read of timers is tried. It is repeated if a newer checkpoint ended during it,
 #: because that could hide events that were published meanwhile.
 _ATTEMPTS: Final = 3
@@ -42,6 +47,11 @@ class Range:
     start_ms: int
     end_ms: int
     key: bytes | None = None
+
+    @property
+    def is_unbounded(self) -> bool:
+        """Whether it includes every due time."""
+        return self.start_ms <= MIN_TIME_MS and self.end_ms > MAX_TIME_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +70,16 @@ async def page(
     Raises:
         CorruptRecord: an event is corrupt on disk.
     """
-    start_ms = wanted.start_ms if after is None else max(wanted.start_ms, after[0])
+    start = wanted.start_ms, 0
+    if after is not None:
+        start = max(start, following(after))
     found: list[Due] = []
     missing = limit + 1
     scan = await _KeyScan.of(partition, wanted, after, missing) or _Scan(
-        partition, start_ms, wanted.end_ms, max(_STEP, 2 * limit)
+        partition, start, wanted.end_ms, max(_STEP_MIN, missing + missing // 4)
     )
     while missing > 0 and (due := await scan.next()) is not None:
-        rows = await _with_key(partition, due if after is None else _after(due, after), wanted.key)
+        rows = await _with_key(partition, due, wanted.key)
         found.append(Due(rows.due_ms[:missing], rows.offsets[:missing]))
         missing -= found[-1].size
     rows = joined(found)
@@ -79,13 +91,62 @@ async def page(
 
 async def count(partition: Partition, wanted: Range) -> int:
     """Count the pending events that match a filter."""
-    total = 0
+    if wanted.key is None and wanted.is_unbounded:
+        return len(partition.timers.pending)
+    for _ in range(_ATTEMPTS if wanted.key is None else 0):
+        if (total := await _count_by_minutes(partition, wanted)) is not None:
+            return total
     scan = await _KeyScan.of(partition, wanted, None, _STEP_MAX) or _Scan(
-        partition, wanted.start_ms, wanted.end_ms, _STEP_MAX
+        partition, (wanted.start_ms, 0), wanted.end_ms, _STEP_MAX
     )
-    while (due := await scan.next()) is not None:
-        total += (await _with_key(partition, due, wanted.key)).size
+    return await _count_scanned(partition, scan, wanted.key)
+
+
+async def _count_by_minutes(partition: Partition, wanted: Range) -> int | None:
+    """Take the whole minutes of a range from the counters, and scan only its two ends.
+
+    Return None if the range has no whole minute, or a checkpoint has overtaken the read.
+    """
+    # The counter of the epoch's first minute includes all earlier times.
+    start_ms = max(MINUTE_MS, wanted.start_ms + -wanted.start_ms % MINUTE_MS)
+    stop_ms = wanted.end_ms - wanted.end_ms % MINUTE_MS
+    if start_ms >= stop_ms:
+        return None
+    timers = partition.timers
+    counters = timers.counts.reader()
+    with (
+        timers.index.reading((wanted.start_ms, 0), start_ms) as head,
+        timers.index.reading((stop_ms, 0), wanted.end_ms) as tail,
+    ):
+
+        def read() -> tuple[int | None, Portion, Portion]:
+            return counters.total(start_ms, stop_ms), head.first(_STEP_MAX), tail.first(_STEP_MAX)
+
+        total, *portions = await _read_timers(partition, read)
+    if total is None:
+        return None
+    total += sum(timers.listed(portion).size for portion in portions)
+    for portion, end_ms in zip(portions, (start_ms, wanted.end_ms), strict=True):
+        total += await _count_scanned(partition, _Scan(partition, portion.stop, end_ms, _STEP_MAX))
     return total
+
+
+async def _count_scanned(
+    partition: Partition, scan: _Scan | _KeyScan, key: bytes | None = None
+) -> int:
+    total = 0
+    while (due := await scan.next()) is not None:
+        total += (await _with_key(partition, due, key)).size
+    return total
+
+
+async def _read_timers(partition: Partition, read: Callable[[], T]) -> T:
+    """Read snapshots of the timers, as one step of heavy work."""
+    try:
+        return await partition.events.bulk.in_thread(read)
+    except ViewsCorrupt:
+        partition.check_serving()  # A snapshot keeps its rows only while the partition is open.
+        raise
 
 
 class Cancelled(NamedTuple):
@@ -119,11 +180,13 @@ async def cancel(
         return Cancelled(found.rows.size, found.next, has_id)
     proposal = partial(
         CancelManyProposal,
-        found.rows.offsets.tolist(),
+        found.rows.offsets,
         range(wanted.start_ms, wanted.end_ms),
         cancel_id=cancel_id if has_id else None,
         repeated_key=wanted.key if is_repeat else None,
     )
+    if found.rows.size > _STEP_MIN:
+        await partition.give_way()
     count: int = await await_callback(lambda done: partition.submit(proposal(done)))
     return Cancelled(count, found.next, has_id)
 
@@ -133,8 +196,7 @@ async def _repeats_key(partition: Partition, wanted: Range) -> bool:
 
     The cancel must then be recorded for those too, so that undoing the earlier one skips them.
     """
-    is_whole = wanted.start_ms <= MIN_TIME_MS and wanted.end_ms > MAX_TIME_MS
-    if wanted.key is None or not is_whole or not len(partition.timers.cancelled):
+    if wanted.key is None or not wanted.is_unbounded or not len(partition.timers.cancelled):
         return False
     found = await partition.events.with_key(wanted.key)
     if found is None or found.size == FOUND_MAX:
@@ -145,34 +207,29 @@ async def _repeats_key(partition: Partition, wanted: Range) -> bool:
 class _Scan:
     """Reads the pending timers of a time range in order, in a worker thread."""
 
-    def __init__(self, partition: Partition, start_ms: int, end_ms: int, step: int) -> None:
+    def __init__(self, partition: Partition, start: Mark, end_ms: int, step: int) -> None:
         self._partition = partition
-        self._next_ms: int | None = start_ms
+        self._start = start
         self._end_ms = end_ms
         self._step = step
-        #: A dense time slice is read whole for each batch taken from it. The first batch is small
-        #: all the same, but later ones take at least 1/`PARTS_MAX` of the slice.
-        self._parts_max = inf
 
     async def next(self) -> Due | None:
         """Return the next batch of pending events, or None once the scan is finished.
 
         A batch holds due times and offsets. It may be empty.
         """
-        if self._next_ms is None or self._next_ms >= self._end_ms:
+        if self._start >= (self._end_ms, 0):
             return None
         state = self._partition.history().state
-        events = self._partition.events
         for _ in range(_ATTEMPTS):
-            view = state.timers.view(self._next_ms, self._end_ms)
             lsn = state.applied_lsn
-            portion = await events.in_thread(partial(view.first, self._step, self._parts_max))
+            with state.timers.index.reading(self._start, self._end_ms) as view:
+                portion = await _read_timers(self._partition, partial(view.first, self._step))
             if state.saved_lsn <= lsn:
                 break
-        self._next_ms = portion.end_ms
+        self._start = portion.stop
         self._step = min(2 * self._step, _STEP_MAX)
-        self._parts_max = PARTS_MAX
-        return state.timers.listed(view, portion)
+        return state.timers.listed(portion)
 
 
 class _KeyScan:
@@ -239,7 +296,7 @@ async def has_key(partition: Partition, offsets: Int64s, key: bytes) -> Bools:
     def compare(first: int, events: EventPage) -> None:
         mask[first:][events.with_key(key)] = True
 
-    await partition.events.visit(offsets, compare)
+    await partition.events.bulk.visit(offsets, compare)
     return mask
 
 

@@ -11,21 +11,33 @@ removed directory from being opened as a log.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.raft import ClusterView, TopicInfo
-from chronosdb.wal import Disk, KeyValue
+from chronosdb.wal import Disk, DiskFull, KeyValue
 from chronosdb.wal.layout import DataDir, join
 
 logger = logging.getLogger(__name__)
 
 #: Suffix of the file that marks a directory as being removed.
 _MARKER: Final = ".removed"
+_STEP_ROWS: Final = 1000
 
 
 def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: PartitionId) -> None:
-    """Delete a closed partition's files and derived state. Does blocking I/O.
+    """Delete a closed partition's files and derived state. Does blocking I/O."""
+    for _ in removal_steps(disk, data_dir, views, identity):
+        pass
+
+
+def removal_steps(
+    disk: Disk, data_dir: DataDir, views: KeyValue, identity: PartitionId
+) -> Iterator[bool]:
+    """Do the work of `remove_partition`, and yield True between its steps.
 
     A marker file exists throughout, so that startup can finish an interrupted removal. The log goes
     first, because deleting from the key-value store needs free disk space.
@@ -38,8 +50,27 @@ def remove_partition(disk: Disk, data_dir: DataDir, views: KeyValue, identity: P
         disk.fsync_dir(directory)
         disk.rmdir(directory)
         disk.fsync_dir(data_dir.partitions)
-    views.namespaced(identity.log_id).delete_range(b"")
+    yield from _delete_rows(views.namespaced(identity.log_id))
     unmark(disk, data_dir, identity)
+
+
+def _delete_rows(store: KeyValue) -> Iterator[bool]:
+    """Empty a partition's views.
+
+    The first row goes last, after the tombstones of the others. Until then it keeps the scans of the
+    neighbouring partition from running into those.
+    """
+    first = None
+    start = b""
+    while len(keys := [key for key, _ in islice(store.scan(start), _STEP_ROWS)]) == _STEP_ROWS:
+        first = first or keys.pop(0)
+        store.write((), keys)
+        start = keys[-1]
+        yield True
+    if first is not None:
+        with suppress(DiskFull):
+            store.compact(first + b"\0", start)
+    store.delete_range(b"")
 
 
 def mark_for_removal(disk: Disk, data_dir: DataDir, *identities: PartitionId) -> None:

@@ -13,7 +13,7 @@ from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.due import NOTHING, Int64s
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.replay.scans import NO_ROWS, Rows, Scan, Span
 from chronosdb.wal import OutOfRange, Record
@@ -36,6 +36,12 @@ class Cancels(NamedTuple):
     replacing: set[bytes]
     #: The marks of further events, which retention has deleted.
     deleted: list[int]
+
+    def part(self, rows: slice) -> Cancels:
+        """Return the cancellations of some of the stored events."""
+        return Cancels(
+            self.offsets[rows], self.marks[rows], self.times_ms[rows], self.replacing, []
+        )
 
 
 class CancelScan(Scan):
@@ -121,9 +127,9 @@ class CancelScan(Scan):
         is_done = True
         if record.kind in _CANCELLING and self._is_selected(record):
             parts = (part for part in records.parts(record) if part.kind == Kind.CANCEL)
-            offsets = sorted(at for part in parts for at in records.read_cancel(part).tolist())
+            offsets = np.sort(np.concatenate([NOTHING.offsets, *map(records.read_cancel, parts)]))
             skip = max(0, self.mark - record.lsn)
-            wanted = offsets[skip : skip + _ROWS - len(rows)]
+            wanted = offsets[skip : skip + _ROWS - len(rows)].tolist()
             marked = enumerate(wanted, record.lsn + skip + 1)
             rows += [(offset, mark, record.ts_ms) for mark, offset in marked]
             is_done = skip + len(wanted) >= len(offsets)

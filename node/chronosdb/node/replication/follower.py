@@ -78,7 +78,7 @@ class Follower:
         self._checkpointer = Checkpointer(
             self._env,
             opened.state,
-            plan.loop.checkpointing,
+            lock,
             nbytes=plan.options.checkpoint_bytes,
             interval_ms=plan.options.checkpoint_interval_ms,
             has_space=opened.log.has_space,

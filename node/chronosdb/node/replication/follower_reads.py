@@ -77,7 +77,7 @@ class FollowerReads:
         log_id = self.identity.log_id
         # The log may have been replaced since this replica last led.
         plan.reads.cache.forget(log_id)
-        return Fetcher(plan.env.threads, log_id, self._opened.state, plan.reads)
+        return Fetcher(plan.env, log_id, self._opened.state, plan.reads).bulk
 
 
 def _end_at(log: Log, lsn: int) -> FixedEnd:

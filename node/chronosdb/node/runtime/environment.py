@@ -26,6 +26,7 @@ from chronosdb.client.runtime.race import Race
 from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.clock import Clock, system_clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
+from chronosdb.node.runtime.heavy_work import HeavyWork
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.watched_views import WatchedViews
@@ -66,6 +67,10 @@ class Threads(Protocol):
 
     def loop_cpu_s(self) -> float:
         """Return the CPU time that the event loop's thread has used."""
+        ...
+
+    def process_cpu_s(self) -> float:
+        """Return the CPU time that all threads have used."""
         ...
 
     def can_start_sync(self) -> bool:
@@ -229,6 +234,11 @@ class Environment:
     record_crashes: Callable[[str], AbstractContextManager[object]] = _record_crashes
     #: Times the writes to `disk`. It sees them only in an environment that `watched` has returned.
     disk_watch: DiskWatch = field(default_factory=DiskWatch, kw_only=True)
+    #: Schedules heavy work on `threads`.
+    heavy: HeavyWork = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "heavy", HeavyWork(self.threads))
 
     def watched(self) -> Environment:
         """Return this environment with a new `disk_watch`, which sees every write to the disk."""

@@ -130,6 +130,10 @@ class WorkerThreads:
         """Return the CPU time that the event loop's thread has used."""
         return time.thread_time()
 
+    def process_cpu_s(self) -> float:
+        """Return the CPU time that all threads have used."""
+        return time.process_time()
+
     def can_start_sync(self) -> bool:
         """Tell whether the kernel syncs files asynchronously."""
         return self._kernel is not None

@@ -24,6 +24,7 @@ from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.splitting.survey import NEAR_BYTES
 from chronosdb.raft import SplitPhase, TopicInfo
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogClosed, OutOfFiles, OutOfRange, Point
+from chronosdb.wal.disk import FLUSH_BYTES
 
 logger = logging.getLogger(__name__)
 
@@ -150,14 +151,15 @@ class Copier:
         if self.end_lsn < source.committed_lsn:
             self.durable_lsn = None
             began_s = trio.current_time()
+            if source.phase is SplitPhase.COPYING:  # After that, clients wait for the copies.
+                run = self._env.heavy.run
             nbytes = await run(self._copy, log, self.end_lsn, source.committed_lsn)
             if self._has_caught_up or source.committed_lsn - self.end_lsn > NEAR_BYTES:
                 self.copied_lsn = self.end_lsn
             if source.phase is not SplitPhase.COPYING:
                 return 0
-            # The node gets at least half as much time for its clients as the step has taken.
             spent_s = trio.current_time() - began_s
-            return max(self._pace(nbytes * len(self.children)) - spent_s, spent_s / 2)
+            return max(self._pace(nbytes * len(self.children)) - spent_s, 0)
         if source.phase is SplitPhase.SEALING and self.durable_lsn is None:
             await run(self._make_durable)
             self.durable_lsn = self.end_lsn
@@ -215,6 +217,8 @@ class Copier:
             if copy.state.applied_lsn - copy.state.saved_lsn >= save_bytes:
                 copy.log.sync()
                 self._save(copy)
+            elif copy.log.end_lsn - copy.log.flushed_lsn >= FLUSH_BYTES:
+                copy.log.sync()
         self._division.add(records)
         self._has_caught_up |= catches_up
         self.end_lsn = start_lsn + len(raw)

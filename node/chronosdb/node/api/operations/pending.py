@@ -100,7 +100,7 @@ async def _read_page(partition: Partition, page: Page, page_bytes: int) -> m.Pen
     published: list[bytes] = []
     is_full = False
     while builder.count < page.rows.size and not is_full:
-        for events in await partition.events.pages(page.rows.offsets[builder.count :], nbytes):
+        for events in await partition.events.bulk.pages(page.rows.offsets[builder.count :], nbytes):
             stop = fitting(events.batch, 0, events.batch.count, nbytes - builder.nbytes)
             builder.add(events.batch, 0, stop)
             published.append(events.published_column(0, stop))

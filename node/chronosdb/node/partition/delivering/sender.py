@@ -40,6 +40,8 @@ _SOLE_STEP: Final = 1024
 _TURN: Final = 4096
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
+#: So does leasing a run of positions. A fair group leases nearly every event by itself.
+_GRANT_COST: Final = 12
 _GAPS_PER_TURN: Final = 512
 #: After this many small batches with events to skip, a sweep checks the next `_SWEEP_EVENTS` at
 #: once.
@@ -88,7 +90,7 @@ class Sender:
         end = self._ready_end(group)
         visible = group.queue.visible
         taken = 0
-        step = _STEP if group.pool.sole is None else _SOLE_STEP
+        step = _STEP if group.pool.sole is None or type(group.queue) is FairQueue else _SOLE_STEP
         # Call `has_work` even during a sweep. It marks due retries as seen; otherwise their timer
         # fires again at once and the loop spins.
         while group.queue.has_work(end, now) and not group.is_sweeping:
@@ -133,7 +135,7 @@ class Sender:
             if handled < upto:
                 group.queue.undo_take(grants, handled, now.wall_ms)
                 upto = handled
-            taken += upto + _SLICE_COST * len(loaded.slices)
+            taken += upto + _SLICE_COST * len(loaded.slices) + _GRANT_COST * len(grants)
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants, visible)[:upto], expiry, limit, end)
             group.count_slots(member)

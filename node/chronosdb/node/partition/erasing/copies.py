@@ -23,7 +23,7 @@ from chronosdb.node.partition.erasing.blanking import hidden_changes
 from chronosdb.node.partition.index.indexer import Indexers
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DiskFull, OutOfRange, SegmentInfo, WalError
@@ -33,9 +33,8 @@ logger = logging.getLogger(__name__)
 
 #: The work begins this long after the replica's indexer has, which leaves the time to waiting clients.
 _DELAY_S: Final = 5.0
-#: A node cleans at most this many bytes of log per second, and for at most this part of the time.
+#: A node cleans at most this many bytes of log per second.
 _RATE: Final = 64 * 1024 * 1024
-_TIME_SHARE: Final = 1 / 3
 #: The wait for the feature level or for the HIDE records, and after an error.
 _RECHECK_S: Final = 10.0
 _RETRY_S: Final = 60.0
@@ -49,7 +48,7 @@ class CopyRemover:
 
     def __init__(
         self,
-        threads: Threads,
+        env: Environment,
         state: PartitionState,
         identity: PartitionId,
         *,
@@ -65,7 +64,8 @@ class CopyRemover:
         `save` writes a checkpoint.
         """
         self._save = save
-        self._run = threads.run
+        self._run = env.threads.run
+        self._heavy = env.heavy
         self._state = state
         self._log = state.index.log
         self._identity = identity
@@ -171,18 +171,13 @@ class CopyRemover:
         if not self._log.has_space():
             raise DiskFull("the disk is full: free some space")
         began_s = trio.current_time()
-        await self._save()
-        await _pause(began_s, _CHECKPOINT_BYTES)
+        async with self._heavy.chore():
+            await self._save()
+        await trio.sleep_until(began_s + _CHECKPOINT_BYTES / _RATE)
 
     async def _run_paced(self, steps: Iterator[int]) -> None:
-        """Run steps in a thread, with pauses between them. Each yields the bytes that it has copied."""
+        """Run steps as a chore, within the rate. Each yields the bytes that it has copied."""
         began_s = trio.current_time()
-        while (nbytes := await self._run(next, steps, None)) is not None:
-            await _pause(began_s, nbytes)
+        while (nbytes := await self._heavy.run_chore(next, steps, None)) is not None:
+            await trio.sleep_until(began_s + nbytes / _RATE)
             began_s = trio.current_time()
-
-
-async def _pause(began_s: float, nbytes: int) -> None:
-    """Wait as long as the limits require after a step that began then, and handled so many bytes."""
-    spent_s = trio.current_time() - began_s
-    await trio.sleep_until(began_s + max(nbytes / _RATE, spent_s / _TIME_SHARE))

@@ -66,6 +66,7 @@ class Remover:
     ) -> None:
         self._clock = env.clock
         self._run = env.threads.run
+        self._heavy = env.heavy
         self._state = state
         self._log = state.index.log
         self._loop = loop
@@ -182,7 +183,7 @@ class Remover:
 
     async def _run_steps(self, steps: Iterator[T | None]) -> T | None:
         """Run steps in a thread up to the first that has a result, and return that."""
-        while done := await self._run(list, islice(steps, 1)):
+        while done := await self._heavy.run(list, islice(steps, 1)):
             if done[0] is not None:
                 return done[0]
             await trio.sleep(_PAUSE_S)

@@ -21,14 +21,13 @@ from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import PendingSet
 from chronosdb.wal import File, Log, Record, crc32c, layout
 from chronosdb.wal.crc import crc32c_each
+from chronosdb.wal.disk import FLUSH_BYTES
 from chronosdb.wire.limits import MAX_BATCH_EVENTS
 
 #: One step handles this much: about a millisecond of work.
 _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 64
 _STEP_EVENTS: Final = 2048
-#: Dirty pages are flushed in pieces of this size, so that the log's fsync never waits behind many.
-_FLUSH_BYTES: Final = 2 * 1024 * 1024
 #: A larger body stays in the log only: it is worth a disk read of its own.
 _COPY_BYTES_MAX: Final = 4096
 #: Bodies are not copied if, on average, this many neighbours in the log also fire in a row.
@@ -197,7 +196,7 @@ class Builder:
             some = order[rank : rank + _STEP_EVENTS]
             position = _write_rows(file, header, rows.take(some), copied[some], (rank, position))
             rows.bodies[some] = None  # freeing all of them at once would take milliseconds
-            if position - flushed >= _FLUSH_BYTES:
+            if position - flushed >= FLUSH_BYTES:
                 file.fdatasync()
                 flushed = position
         file.fdatasync()

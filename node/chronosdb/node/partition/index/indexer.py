@@ -19,7 +19,7 @@ from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored.log_time import LogTime
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 
@@ -29,10 +29,10 @@ logger = logging.getLogger(__name__)
 #: short burst of publishes or deliveries thus has the interpreter to itself.
 _QUIET_S: Final = 0.25
 _WAITS_MAX: Final = 20
-#: An indexer that is up to date pauses after each step; one that is behind runs several at a time.
-_PAUSE_S: Final = 0.001
-_URGENT_STEPS: Final = 16
+#: Indexing is a chore, unless a reader has missed a file or this many are missing. It then takes
+#: several of the builder's steps at a time, as it does while other replicas wait to build.
 _BEHIND_FILES: Final = 3
+_URGENT_STEPS: Final = 4
 _RETRY_S: Final = 60.0
 #: In units of a full index file: the free space that a build needs, and the free space below which
 #: index files are deleted.
@@ -83,7 +83,7 @@ class Indexer:
 
     def __init__(
         self,
-        threads: Threads,
+        env: Environment,
         index: EventIndex,
         shared: Indexers,
         name: str,
@@ -98,7 +98,8 @@ class Indexer:
         self._long_chore = long_chore
         self._times = times
         self._chores = chores
-        self._threads = threads
+        self._threads = env.threads
+        self._heavy = env.heavy
         self._index = index
         self._shared = shared
         self._name = name
@@ -192,10 +193,8 @@ class Indexer:
         )
         steps = builder.steps()
         try:
-            urgent = index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes
-            while await self._threads.run(_advance, steps, _URGENT_STEPS if urgent else 1):
-                if not urgent:
-                    await trio.sleep(_PAUSE_S)
+            while await self._take_step(steps):
+                pass
         except (OSError, WalError, UnusableIndex) as error:
             if not isinstance(error, OutOfRange | LogClosed):
                 logger.warning(
@@ -206,6 +205,14 @@ class Indexer:
         assert builder.result is not None
         await self._delete(index, index.add(builder.result))
         return True
+
+    async def _take_step(self, steps: Iterator[None]) -> bool:
+        """Advance a build as heavy work, and return whether it is unfinished."""
+        index = self._index
+        if index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes:
+            return await self._heavy.run(_advance, steps, _URGENT_STEPS)
+        others_wait = self._shared.building.statistics().tasks_waiting
+        return await self._heavy.run_chore(_advance, steps, _URGENT_STEPS if others_wait else 1)
 
     async def _free_space(self) -> None:
         """Delete the oldest files of the largest indexes while the disk is nearly full."""

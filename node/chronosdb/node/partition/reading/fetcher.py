@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from contextlib import nullcontext
+from copy import copy
+from functools import cached_property, partial
 from itertools import chain, islice
 from typing import Final, TypeVar
 
@@ -21,7 +23,8 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.heavy_work import STEP_BYTES
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import ALL_VISIBLE, Visible
 
@@ -40,15 +43,24 @@ class Fetcher:
     """
 
     def __init__(
-        self, threads: Threads, log_id: bytes, state: PartitionState, resources: ReadResources
+        self, env: Environment, log_id: bytes, state: PartitionState, resources: ReadResources
     ) -> None:
-        self._threads = threads
+        self._threads = env.threads
+        self._heavy = env.heavy
         self._state = state
         self._lookup = Lookup(state.index)
         self._old = OldSearch(state)
         self._closed = False
+        self._is_bulk = False
         self.resources = resources
         self.cached = CachedRecords(resources.cache, log_id)
+
+    @cached_property
+    def bulk(self) -> Fetcher:
+        """The same events for heavy work: each read is one of its steps, and is not cached."""
+        bulk = copy(self)
+        bulk._is_bulk = True  # noqa: SLF001 - of this class
+        return bulk
 
     @property
     def event_bytes(self) -> int:
@@ -84,7 +96,10 @@ class Fetcher:
     async def in_thread(self, read: Callable[[], T]) -> T:
         """Run a blocking read in one of the threads that reads may use."""
         try:
-            async with self.resources.threads:
+            async with (
+                self._heavy.step() if self._is_bulk else nullcontext(),
+                self.resources.threads,
+            ):
                 return await self._threads.run(read)
         finally:
             if self._state.index.missed:
@@ -99,6 +114,8 @@ class Fetcher:
         cached, unless the caller passes its own `reader`.
         """
         used = reader or self.reader()
+        if self._is_bulk:
+            nbytes = min(nbytes, STEP_BYTES)
 
         def read() -> list[Page]:
             return self._lookup.read(used, offsets, nbytes)
@@ -210,10 +227,10 @@ class Fetcher:
 
         Some from within the window may be included. Call this in an attempt; see `loop_reads`.
         """
-        return self._old.find(ids, self.in_thread)
+        return self._old.find(ids, self.bulk.in_thread)
 
     def _keep(self, reader: EventReader) -> None:
         """Cache the log records that `reader` read last, since the next read often needs them."""
-        if not self._closed:
+        if not (self._closed or self._is_bulk):
             for record, nbytes in reader.recent:
                 self.cached.remember(record, nbytes)

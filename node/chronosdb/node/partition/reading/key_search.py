@@ -13,7 +13,8 @@ import trio
 
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.heavy_work import STEP_BYTES
 from chronosdb.wal import OutOfRange, WalError
 
 logger = logging.getLogger(__name__)
@@ -29,7 +30,6 @@ _BACKLOG_BYTES_MIN: Final = 1024 * 1024
 _STEP_BYTES: Final = 256 * 1024
 _RUN_BYTES: Final = 32 * 1024 * 1024
 _RUN_ENTRIES: Final = 128 * 1024
-_PAUSE_S: Final = 0.001
 _RETRY_S: Final = 60.0
 
 
@@ -50,7 +50,7 @@ async def find_key(
         # Retention may meanwhile replace unread records with copies beyond the goal.
         while keys.read_lsn < min(keys.keyed_lsn, max(goal_lsn, state.rewritten_lsn)):
             with suppress(OutOfRange):
-                keys.add(await in_thread(partial(keys.read, 4 * _STEP_BYTES)))
+                keys.add(await in_thread(partial(keys.read, STEP_BYTES)))
         found: Due = await in_thread(partial(keys.find, key, first_offset, FOUND_MAX))
     return found
 
@@ -58,8 +58,8 @@ async def find_key(
 class KeyIndexer:
     """The indexer's chore that moves keys from the log into the store."""
 
-    def __init__(self, threads: Threads, state: PartitionState, name: str) -> None:
-        self._threads = threads
+    def __init__(self, env: Environment, state: PartitionState, name: str) -> None:
+        self._env = env
         self._keys = state.keys
         self._index = state.index
         self._name = name
@@ -95,15 +95,15 @@ class KeyIndexer:
     async def _store_run(self) -> None:
         """Read one run's keys from the log in small steps, and write them to the store.
 
-        With a large backlog, the steps are larger and have no pauses.
+        With a large backlog, the steps are larger, and go ahead of the chores.
         """
         keys = self._keys
-        run = self._threads.run
+        heavy = self._env.heavy
+        run = self._env.threads.run
         stop_lsn = min(keys.keyed_lsn, max(keys.read_lsn, self._index.log.start_lsn) + _RUN_BYTES)
         while keys.read_lsn < stop_lsn and keys.unsaved < _RUN_ENTRIES:
             is_urgent = keys.backlog_bytes > _RUN_BYTES
-            async with keys.lock:
-                keys.add(await run(keys.read, 16 * _STEP_BYTES if is_urgent else _STEP_BYTES))
-            await trio.sleep(0 if is_urgent else _PAUSE_S)
-        async with keys.lock:
+            async with heavy.step() if is_urgent else heavy.chore(), keys.lock:
+                keys.add(await run(keys.read, STEP_BYTES if is_urgent else _STEP_BYTES))
+        async with heavy.chore(), keys.lock:
             keys.written(await run(keys.write))

@@ -46,7 +46,7 @@ from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import PendingSet
@@ -114,7 +114,7 @@ class LogTrimmer:
 
     def __init__(
         self,
-        threads: Threads,
+        env: Environment,
         log: Log,
         state: PartitionState,
         committer: Committer,
@@ -126,7 +126,8 @@ class LogTrimmer:
         record_bytes: int,
         name: str,
     ) -> None:
-        self._threads = threads
+        self._threads = env.threads
+        self._heavy = env.heavy
         self._log = log
         self._state = state
         self._committer = committer
@@ -475,7 +476,7 @@ class LogTrimmer:
         nbytes = 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
-        while (step := await self._threads.run(next, steps, _END)) is not _END:
+        while (step := await self._heavy.run(next, steps, _END)) is not _END:
             self._check_running()
             if isinstance(step, Load):
                 if had_space and not self._committer.has_space():

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, fields
 from functools import cache, cached_property, partial
-from itertools import pairwise
+from itertools import compress, pairwise
 from typing import Final
 
 import numpy as np
@@ -34,6 +34,8 @@ _BLOCKS: Final = b"due:offset:"
 _STAMP: Final = b"due:lsn"
 #: Counters per page, and offsets per block.
 _SPAN: Final = 2048
+#: The pages that a checkpoint changes at a time. A year of due times has 257.
+_STEP_PAGES: Final = 64
 #: The events that a recount holds in memory. Saving them takes about 100 bytes each.
 _RECOUNT_EVENTS: Final = 1 << 21
 #: A snapshot copies a smaller journal. It seals a larger one, which later snapshots then share.
@@ -95,7 +97,7 @@ class CountReader:
     #: There are two if a checkpoint was running at the time of the snapshot.
     journals: dict[bytes | None, list[_Journal]]
 
-    def count(self, axes: Sequence[range]) -> Int64s | None:
+    def count(self, axes: Sequence[Sequence[int]]) -> Int64s | None:
         """Count the events due between each axis's consecutive values, which are whole minutes.
 
         Returns the counts of all axes in one array, or None if a checkpoint overtook the read.
@@ -114,12 +116,20 @@ class CountReader:
             counts.append(np.diff(totals))
         return np.concatenate(counts) if self.store.get(_STAMP) == stamp else None
 
+    def total(self, start_ms: int, stop_ms: int) -> int | None:
+        """Count the events due between two whole minutes after the epoch; see `count` for None."""
+        first_day_ms = min(stop_ms, start_ms + -start_ms % DAY_MS)
+        last_day_ms = max(first_day_ms, stop_ms - stop_ms % DAY_MS)
+        counts = self.count(list(pairwise([start_ms, first_day_ms, last_day_ms, stop_ms])))
+        return None if counts is None else int(counts.sum())
+
     def _running_totals(self, edges_ms: Int64s) -> Int64s:
         """Return a running total of the stored counters at each edge. Only differences matter."""
         unit_ms = MINUTE_MS if (edges_ms % DAY_MS).any() else DAY_MS
         edges = edges_ms // unit_ms
-        numbers = range(max(edges[0], 0) // _SPAN, edges[-1] // _SPAN + 1)
-        units, counts = joined([_load(self.store, _PAGES[unit_ms], n) for n in numbers])
+        start = _key(_PAGES[unit_ms], max(edges.item(0), 0) // _SPAN)
+        stop = _key(_PAGES[unit_ms], max(edges.item(-1), 0) // _SPAN + 1)
+        units, counts = joined([timer_row.unpacked(row) for _, row in self.store.scan(start, stop)])
         totals: Int64s = np.append(0, counts.cumsum())[units.searchsorted(edges)]
         return totals
 
@@ -229,17 +239,35 @@ def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, 
     for unit_ms, prefix in _PAGES.items():
         added = journal.added // unit_ms
         removed = removed_ms // unit_ms
-        more = dict(_spans(added))
-        fewer = dict(_spans(removed))
-        for number in sorted(more | fewer):
-            first = number * _SPAN
-            page = np.bincount(added[more.get(number, slice(0))] - first, minlength=_SPAN)
-            page -= np.bincount(removed[fewer.get(number, slice(0))] - first, minlength=_SPAN)
-            if page.any():
-                units, counts = _load(store, prefix, number)
-                page[units - first] += counts
-                used = np.flatnonzero(page)
-                yield _row(prefix, number, Due(used + first, page[used]))
+        numbers = np.union1d(_distinct(added // _SPAN), _distinct(removed // _SPAN))
+        for at in range(0, len(numbers), _STEP_PAGES):
+            yield from _recounted(store, prefix, numbers[at : at + _STEP_PAGES], added, removed)
+
+
+def _recounted(
+    store: KeyValue, prefix: bytes, numbers: Int64s, added: Int64s, removed: Int64s
+) -> Iterator[tuple[bytes, bytes]]:
+    """Return the pages with these numbers, changed by one for each of the sorted units."""
+    keys = [_key(prefix, number) for number in numbers.tolist()]
+    parts = [timer_row.unpacked_each(list(filter(None, store.get_many(keys))))[0]]
+    for units, sign in (added, 1), (removed, -1):
+        start, stop = units.searchsorted([numbers[0] * _SPAN, (numbers[-1] + 1) * _SPAN])
+        parts.append(Due(units[start:stop], np.full(stop - start, sign)))
+    units, changes = joined(parts).ordered()
+    firsts = np.flatnonzero(np.diff(units, prepend=-1))
+    sums = np.add.reduceat(changes, firsts)
+    counters = Due(units[firsts], sums).where(sums != 0)
+    rows = dict.fromkeys(keys, b"")
+    if counters.size:
+        edges = np.append(counters.due_ms.searchsorted(numbers * _SPAN), counters.size)
+        used = compress(keys, np.diff(edges).tolist())
+        rows.update(zip(used, timer_row.packed_each(counters, _distinct(edges)), strict=True))
+    return iter(rows.items())
+
+
+def _distinct(ordered: Int64s) -> Int64s:
+    """Return sorted values that are not negative, each of them once."""
+    return ordered[np.diff(ordered, prepend=-1).nonzero()]
 
 
 def _changed_blocks(
@@ -275,12 +303,16 @@ def _is_in(offsets: Int64s, wanted: Int64s) -> NDArray[np.bool_]:
 
 def _load(store: KeyValue, prefix: bytes, number: int) -> Due:
     """Read a stored row as two columns: times, and either event counts or offsets."""
-    raw = store.get(prefix + number.to_bytes(8))
+    raw = store.get(_key(prefix, number))
     return NOTHING if raw is None else timer_row.unpacked(raw)
 
 
 def _row(prefix: bytes, number: int, columns: Due) -> tuple[bytes, bytes]:
-    return prefix + number.to_bytes(8), timer_row.packed(columns) if columns.size else b""
+    return _key(prefix, number), timer_row.packed(columns) if columns.size else b""
+
+
+def _key(prefix: bytes, number: int) -> bytes:
+    return prefix + number.to_bytes(8)
 
 
 def _sorted_times(parts: Sequence[Int64s]) -> Int64s:

@@ -12,7 +12,7 @@ made unfinished again. While all groups keep up, nothing is read or stored.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
@@ -27,6 +27,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.groups import Groups
+from chronosdb.node.runtime.heavy_work import STEP_BYTES
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wal import CorruptRecord, KeyValue, OutOfFiles, OutOfRange
 
@@ -34,11 +35,11 @@ from chronosdb.wal import CorruptRecord, KeyValue, OutOfFiles, OutOfRange
 _ENTRY: Final = struct.Struct(">16sqq")
 _ENTRIES: Final = b"id:"
 _STATE_KEY: Final = b"state"
-#: The events that lookups may read between two checkpoints. A checkpoint reads as many, and one
-#: more for each event that has fired since the last.
+#: The events that lookups may read between two checkpoints. A checkpoint reads as many, but only
+#: about `_CHECKPOINT_BYTES` of them, and one more for each event that has fired since the last.
 _STEP: Final = 16_384
+_CHECKPOINT_BYTES: Final = 4 * STEP_BYTES
 _READ_EVENTS: Final = 1024
-_READ_BYTES: Final = 1024 * 1024
 #: A lookup considers this many stored entries of one id.
 _PER_ID_MAX: Final = 4096
 
@@ -74,8 +75,9 @@ class OldEvents(View):
         #: The entries that lookups have read since the last checkpoint, and their positions.
         self._recent = b""
         self._recent_positions = PendingSet()
-        #: Those that the running checkpoint frees.
+        #: Those that the running checkpoint stores, and then frees.
         self._dropped = PendingSet()
+        self._dropped_bytes = 0
         #: By a group's name and incarnation: the position below which it needs no further entry.
         self._complete: dict[tuple[str, int], int] = {}
         #: While the entries of finished events are being deleted: the next one to look at.
@@ -106,16 +108,32 @@ class OldEvents(View):
             return self._index.log.point(lsn).position
         return 0
 
-    def find(self, message_id: bytes) -> list[OldEvent]:
-        """Return the unfinished events that have an entry with this id, the latest first."""
-        if not (self._saved or self._recent):
+    @property
+    def has_entries(self) -> bool:
+        """Whether `look_up` can find anything."""
+        return bool(self._saved or self._recent)
+
+    def look_up(self, ids: Sequence[bytes]) -> Callable[[], dict[bytes, set[bytes]]]:
+        """Return a function that reads the entries of each id. Any thread may call it."""
+        recent = self._recent
+        has_saved = bool(self._saved)
+
+        def entries_of(digest: bytes) -> set[bytes]:
+            rows = self._entries.scan(digest, digest + b"\xff" * 16) if has_saved else ()
+            entries = {key for key, _ in islice(rows, _PER_ID_MAX)}
+            at = -1
+            while (at := recent.find(digest, at + 1)) >= 0:
+                entries.add(recent[at : at + _ENTRY.size])
+            return entries
+
+        if not self.has_entries:
+            return lambda: {one: set() for one in ids}
+        return lambda: {one: entries_of(xxh3_128_digest(one)) for one in ids}
+
+    def unfinished(self, entries: set[bytes]) -> list[OldEvent]:
+        """Return the unfinished events among an id's entries, the latest first."""
+        if not entries:
             return []
-        digest = xxh3_128_digest(message_id)
-        rows = self._entries.scan(digest, digest + b"\xff" * 16) if self._saved else ()
-        entries = {key for key, _ in islice(rows, _PER_ID_MAX)}
-        at = -1
-        while (at := self._recent.find(digest, at + 1)) >= 0:
-            entries.add(self._recent[at : at + _ENTRY.size])
         first = self._first_position()
         cursors = [group.cursor for group in self._groups.values()]
         return [
@@ -135,37 +153,43 @@ class OldEvents(View):
         self._recent_positions.add_all(positions)
         self.on_unsaved()
 
-    def read(self, positions: PendingSet) -> list[bytes]:
-        """Build the entries of some events. Does blocking I/O, in any thread.
+    def read(self, positions: PendingSet) -> Iterator[tuple[PendingSet, list[bytes]]]:
+        """Yield some events' positions and entries, in steps. Does blocking I/O, in any thread.
 
         Events that cannot be read are left out. Their delivery and the scrubber report that.
         """
         reader = EventReader(self._index.log, self._carried)
         lookup = Lookup(self._index)
-        entries: list[bytes] = []
         start = 0
         while some := positions.following(start, _READ_EVENTS):
+            entries: list[bytes] = []
             runs = RunSet()
             runs.add_many(np.array(some, np.int64))
             start = some[0] + 1
             with suppress(OutOfRange, CorruptRecord):
                 offsets = reader.fired(runs).offsets
-                pages = lookup.read(reader, offsets, _READ_BYTES)
+                pages = lookup.read(reader, offsets, STEP_BYTES)
                 ids = [one for page in pages for one in page.batch.ids()]
                 inverted = (~position for position in some)
                 entries += map(_ENTRY.pack, map(xxh3_128_digest, ids), inverted, offsets.tolist())
                 start = some[len(ids) - 1] + 1
-        return entries
+            yield positions.between(some[0], start), entries
 
     def plan(self, stop: int) -> None:
         """Choose the events below position `stop` whose entries the next checkpoint stores."""
-        fired = max(0, self._index.log.next_position - self._seen_position)
-        self._planned, self.is_behind = self._missing(stop, _STEP + fired, PendingSet())
+        log = self._index.log
+        fired = max(0, log.next_position - self._seen_position)
+        # Carried events count towards the log's size, but not towards its offsets.
+        events = max(log.next_offset - log.start_offset, log.next_position - self._first_position())
+        fitting = 1 + _CHECKPOINT_BYTES * events // max(1, log.end_lsn - log.start_lsn)
+        limit = min(_STEP, fitting) + fired
+        self._planned, self.is_behind = self._missing(stop, limit, self._recent_positions)
 
     def begin_checkpoint(self, _cut: Cut, /) -> Changes:
-        """Store the planned entries. Once most stored ones are of finished events, delete those."""
+        """Store the planned and recent entries. Once most are of finished events, delete those."""
         self._seen_position = self._index.log.next_position
         self._dropped = self._recent_positions.copy()
+        self._dropped_bytes = len(self._recent)
         if self._sweep_from is None and (last := self._saved.max()) is not None:
             cursors = [group.cursor for group in self._groups.values()]
             first = self._first_position()
@@ -173,26 +197,29 @@ class OldEvents(View):
                 spans = [span for one in cursors for span in one.unsettled_spans(first, last + 1)]
                 self._saved.keep_all(_set_of(spans))
                 self._sweep_from = b""
-        if not self._planned and self._sweep_from is None:
+        if not (self._planned or self._dropped) and self._sweep_from is None:
             return Changes()
         finished: list[bytes] = []
-        return Changes(self._rows(self._saved.copy(), finished), finished)
+        return Changes(self._rows(self._saved.copy(), self._recent, finished), finished)
 
     def end_checkpoint(self) -> None:
         self._saved.add_all(self._planned)
+        self._saved.add_all(self._dropped)
         self._planned = PendingSet()
         self._recent_positions.discard_all(self._dropped)
         # Lookups can read further events during a checkpoint, and those are kept until the next.
-        self._recent = b"".join(
-            _ENTRY.pack(*entry)
-            for entry in _ENTRY.iter_unpack(self._recent)
-            if ~entry[1] in self._recent_positions
-        )
+        self._recent = self._recent[self._dropped_bytes :]
 
-    def _rows(self, kept: PendingSet, finished: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    def _rows(
+        self, kept: PendingSet, recent: bytes, finished: list[bytes]
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Yield a checkpoint's rows, and fill `finished` with the keys to delete. Blocking I/O."""
+        for at in range(0, len(recent), _ENTRY.size):
+            yield _ENTRIES + recent[at : at + _ENTRY.size], b""
+        kept.add_all(self._dropped)
         try:
-            yield from ((_ENTRIES + entry, b"") for entry in self.read(self._planned))
+            for _, entries in self.read(self._planned):
+                yield from ((_ENTRIES + entry, b"") for entry in entries)
         except OutOfFiles:
             self._planned = PendingSet()
             self.is_behind = True

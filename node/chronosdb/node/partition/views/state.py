@@ -47,6 +47,7 @@ from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.loop_reads import CURRENT
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log, Record
 
@@ -66,10 +67,12 @@ _FIRE: Final = Kind.FIRE
 _PUBLISH: Final = Kind.PUBLISH
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
-_VIEWS_VERSION: Final = 12
-#: Views of this version are converted instead of rebuilt. They differ only in having a row per
-#: message id, which the dedup index converts.
-_CONVERTIBLE_VERSION: Final = 10
+_VIEWS_VERSION: Final = 13
+#: The version below feature level 7, whose timers are stored by time slice.
+_SLICES_VERSION: Final = 12
+#: Views of these versions are converted instead of rebuilt. Version 10 also has a row per message
+#: id, which the dedup index converts.
+_CONVERTIBLE_VERSIONS: Final = (10, _SLICES_VERSION)
 #: Obsolete keys are deleted in batches, because a batch holds about 100 bytes per key in memory.
 _DELETES_PER_BATCH: Final = 10_000
 #: An unfinished event is indexed this long before it leaves the dedup window.
@@ -156,6 +159,7 @@ class PartitionState:
         memory: TimerMemory | None = None,
         *,
         watch: DiskWatch | None = None,
+        feature_level: Callable[[], int] = lambda: LATEST_LEVEL,
     ) -> None:
         #: `Clock.retention_ms` at the last `observe_time`. The deletion of ids never assumes a
         #: later time.
@@ -172,7 +176,9 @@ class PartitionState:
         self._views: list[tuple[bytes, View]] = []
         add = self._add_view
         reserve = partial(memory.dedup.reserve, log_id)
-        self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
+        self.timers = timers = add(
+            _TIMERS, lambda rows: Timers(rows, now_ms, memory, feature_level)
+        )
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.hidden = hidden = add(b"moved", HiddenEvents)
         sources = lambda: timers.pending, reserve, is_stored, lambda: hidden.offsets
@@ -445,7 +451,7 @@ class PartitionState:
     @property
     def has_chores(self) -> bool:
         """Whether a view needs another checkpoint even if nothing is written."""
-        return self.old.has_work or self.timers.is_pruning
+        return self.old.has_work or self.timers.index.has_work
 
     def drop_old_outboxes(self) -> None:
         """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
@@ -547,8 +553,11 @@ class PartitionState:
         forgotten = self._dedup_expiry.begin_checkpoint(window)
         reached = self._dedup_expiry.reached
         self.epochs.begin_at(self._log.start_lsn)
+        first = self._log.segments()[0].start.position
+        cut = Cut(self.applied_lsn, first, reached.offset, window.lsn, self.old.is_behind)
+        changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
         meta = _Meta(
-            _VIEWS_VERSION,
+            _VIEWS_VERSION if self.timers.index.has_runs else _SLICES_VERSION,
             self._log_id,
             self.applied_lsn,
             self.applied_ms,
@@ -560,9 +569,6 @@ class PartitionState:
             self.deleted_below,
             min(self.applied_lsn, self._log.synced_lsn),
         )
-        first = self._log.segments()[0].start.position
-        cut = Cut(self.applied_lsn, first, reached.offset, window.lsn, self.old.is_behind)
-        changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
         changes.append((_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])))
         forgotten = map(_RESULTS.__add__, forgotten)
         if self._swept_lsn < self._log.start_lsn:  # Only then can events have been deleted.
@@ -598,7 +604,7 @@ class PartitionState:
         meta = saved_meta(self._store)
         if meta is None or meta.log_id != self._log_id:
             return False
-        if meta.version not in {_VIEWS_VERSION, _CONVERTIBLE_VERSION}:
+        if meta.version not in {_VIEWS_VERSION, *_CONVERTIBLE_VERSIONS}:
             return False
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
             # `OpenPartition` reports a log that ends too early; see node/RECOVERY.md.

@@ -1,24 +1,29 @@
 """The compact encoding in which timers are saved to the key-value store.
 
 A batch of timers is two arrays: due times and event offsets. Each array holds differences from its
-minimum, in the narrowest integer type that fits. A timer then typically takes 6 bytes instead of
+minimum, in the narrowest integer type that fits. A timer then typically takes 6 to 8 bytes instead of
 16. Size matters because LevelDB compaction rewrites each value about ten times.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.due import Due, Int64s, joined
 
 #: Count, earliest due time, lowest offset, bytes per due time, bytes per offset.
 _HEAD: Final = struct.Struct("<IqqBB")
+_HEADS: Final = np.dtype("<u4,<i8,<i8,u1,u1")
+#: Rows of at least this mean size are decoded faster one by one.
+_LONG_BYTES: Final = 512
+#: What decoding raises for a value that `packed` cannot have made.
+MALFORMED: Final = (struct.error, IndexError, TypeError, ValueError)
 #: Bytes per delta, and the exclusive upper bound of that width.
 _WIDTHS: Final = ((1, 1 << 8), (2, 1 << 16), (4, 1 << 32), (8, 1 << 64))
 
@@ -47,10 +52,41 @@ def unpacked(row: bytes) -> Due:
     return Due(times.astype(np.int64) + first_ms, offsets.astype(np.int64) + lowest)
 
 
+def unpacked_each(rows: Sequence[bytes]) -> tuple[Due, Int64s]:
+    """Decode many stored batches into one. Also return the number of timers that each has."""
+    lengths = np.fromiter(map(len, rows), np.int64, len(rows))
+    if lengths.sum() >= _LONG_BYTES * len(rows):
+        parts = list(map(unpacked, rows))
+        return joined(parts), np.array([part.size for part in parts], np.int64)
+    raw = b"".join([*rows, bytes(8)])
+    starts = lengths.cumsum() - lengths
+    heads = _at_every_byte(raw, _HEADS)[starts]
+    counts, firsts_ms, lowests, time_bytes, offset_bytes = (
+        heads[name].astype(np.int64) for name in heads.dtype.names or ()
+    )
+    if (_HEAD.size + counts * (time_bytes + offset_bytes) != lengths).any():
+        raise ValueError("a row's length does not match its header")
+    ranks = np.arange(counts.sum()) - (counts.cumsum() - counts).repeat(counts)
+    words = _at_every_byte(raw, np.dtype("<i8"))
+
+    def column(begins: Int64s, widths: Int64s, bases: Int64s) -> Int64s:
+        widths = widths.repeat(counts)
+        values: Int64s = words[begins.repeat(counts) + ranks * widths]
+        return (values & ~(-256 << 8 * (widths - 1))) + bases.repeat(counts)
+
+    due_ms = column(starts + _HEAD.size, time_bytes, firsts_ms)
+    offsets = column(starts + _HEAD.size + counts * time_bytes, offset_bytes, lowests)
+    return Due(due_ms, offsets), counts
+
+
 def count(row: bytes) -> int:
     """Return the number of timers in a stored batch, without decoding it."""
-    size: int = _HEAD.unpack_from(row)[0]
-    return size
+    return int.from_bytes(row[:4], "little")
+
+
+def _at_every_byte(raw: bytes, dtype: np.dtype[Any]) -> NDArray[Any]:
+    """Return an array whose element i is the value that begins at byte i, without copying."""
+    return np.ndarray(len(raw) - dtype.itemsize + 1, dtype, raw, strides=(1,))
 
 
 def _differences(column: Int64s, edges: Int64s) -> tuple[list[int], NDArray[np.unsignedinteger]]:

@@ -1,6 +1,6 @@
 """A partition's timers: the pending offsets, and the timing wheel that fires them.
 
-All timers are bucketed by due time, mostly on disk (`slices.py`). The wheel holds as many of the
+All timers are indexed by due time, mostly on disk (`timer_index.py`). The wheel holds as many of the
 earliest as its memory allows, up to a time called the *horizon*, and loads more as it drains.
 
 A cancelled or rescheduled timer stays in the wheel, and on disk until it is pruned. It is skipped
@@ -10,31 +10,35 @@ when it comes due: `pending` and `rescheduled` are authoritative.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import chain
 from typing import Final
 
 import msgspec
 import numpy as np
 
-from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
+from chronosdb.node.partition.stored.due import (
+    BEGINNING,
+    BEGINNING_MS,
+    NEVER,
+    NEVER_MS,
+    NOTHING,
+    Due,
+    Int64s,
+    joined,
+)
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.due_counts import DueCounts
-from chronosdb.node.partition.views.slices import (
-    BEGINNING_MS,
-    NEVER_MS,
-    Portion,
-    Slices,
-    TimerRange,
-    stale_rows,
-)
+from chronosdb.node.partition.views.timer_index import Live, Portion, TimerIndex, TimerRange
 from chronosdb.node.partition.views.timer_memory import TimerMemory
-from chronosdb.node.partition.views.timer_pruning import Pruning
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.sched import CorruptStateError, PendingSet, Wheel
 from chronosdb.wal import KeyValue
 
-#: Timers processed per step: a few milliseconds of work.
-_STEP: Final = 32_768
+#: Timers processed per step: a millisecond or two of work.
+_STEP: Final = 8192
+#: A partition begins to serve with this many timers in its wheel. The loader adds the others.
+_FIRST_STEP: Final = 256
 _PENDING_KEY: Final = b"pending"
 _CANCELLED_KEY: Final = b"cancelled"
 _RESCHEDULED_KEY: Final = b"moved"
@@ -51,11 +55,17 @@ class Timers(View):
     `pending` holds exactly the events published but neither fired nor cancelled (guarantee I13).
     """
 
-    def __init__(self, store: KeyValue, now_ms: int, memory: TimerMemory) -> None:
+    def __init__(
+        self,
+        store: KeyValue,
+        now_ms: int,
+        memory: TimerMemory,
+        feature_level: Callable[[], int] = lambda: LATEST_LEVEL,
+    ) -> None:
         self._store = store
         self._started_ms = now_ms
         self._memory = memory
-        self._slices = Slices(store)
+        self._feature_level = feature_level
         #: During an audit: the offsets whose timer has not been seen yet.
         self._unconfirmed = PendingSet()
         #: When `expire` last took all due timers, or when this node began to lead. A timer with an
@@ -78,12 +88,11 @@ class Timers(View):
         self._ended: dict[int, int] = {}
         self._saving_ended: dict[int, int] = {}
         #: Invariant: holds every placed, pending timer due before `horizon_ms`. Those timers are
-        #: also in `_slices`.
+        #: also in `index`.
         self.wheel = Wheel(self._started_ms, slots=self._memory.wheel_size)
         #: None means that every pending timer is in the wheel.
         self.horizon_ms: int | None = None
-        self._slices.clear()
-        self._pruning = Pruning(self._store)
+        self.index = TimerIndex(self._store, self._feature_level)
         #: New timers since the last `place`. Most of a backlog fires at once, and never enters the
         #: wheel.
         self._incoming: list[Due] = []
@@ -148,7 +157,7 @@ class Timers(View):
         """Mark events as cancelled."""
         mask = self.pending.filter(offsets)
         self._uncount(offsets if mask is None else offsets[mask], self.rescheduled)
-        self._pruning.outdated += self._end(offsets)
+        self.index.outdated += self._end(offsets)
         self.cancelled.add_many(offsets)
 
     def give_up(self, offsets: PendingSet) -> PendingSet:
@@ -158,7 +167,7 @@ class Timers(View):
         dropped = pending.to_array()
         self._uncount(dropped, self.rescheduled)
         self.pending.discard_all(pending)
-        self._pruning.outdated += len(pending)
+        self.index.outdated += len(pending)
         self.rescheduled = {
             at: due_ms for at, due_ms in self.rescheduled.items() if at not in pending
         }
@@ -180,7 +189,7 @@ class Timers(View):
             due = due.where(mask)
         self._uncount(due.offsets, self.rescheduled)
         self.counts.add_rescheduled(due.due_ms)
-        self._pruning.outdated += due.size
+        self.index.outdated += due.size
         self.rescheduled.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
         self._unconfirmed.discard_many(due.offsets)
@@ -220,7 +229,7 @@ class Timers(View):
         for due in self._incoming:
             valid = self._valid(due)
             if len(valid.offsets):
-                self._slices.add(valid)
+                self.index.add(valid)
                 self._insert(valid)
         self._incoming.clear()
         if len(self.wheel) > self._memory.share:
@@ -310,64 +319,48 @@ class Timers(View):
         mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
         return due if mask is None else due.where(mask)
 
-    def view(self, start_ms: int, end_ms: int) -> TimerRange:
-        """Return a snapshot of the timers due in [start_ms, end_ms), for a worker thread to read."""
-        return self._slices.view(start_ms, end_ms)
-
-    def listed(self, view: TimerRange, portion: Portion) -> Due:
-        """Return the timers that are pending now in the time range of a portion of `view`."""
-        return self._valid(self._slices.complete(view, portion))
+    def listed(self, portion: Portion) -> Due:
+        """Return the timers that are pending now in the range of a portion that was just read."""
+        return Live(self.pending, self.rescheduled).valid(self.index.complete(portion))
 
     @contextmanager
-    def audit(self) -> Iterator[tuple[PendingSet, list[Due]]]:
+    def audit(self) -> Iterator[PendingSet]:
         """Start a check that every pending event has a timer.
 
-        Yields the set of offsets still to verify, and the timers not yet saved to disk. The caller
-        passes each timer it finds to `confirm`, which removes the offset from the set. Rescheduling
-        an event also removes its offset.
+        Yields the set of offsets still to verify. The caller passes each timer of the index to
+        `confirm`, which removes the offset from the set. Rescheduling an event also removes it.
         """
         self._unconfirmed = self.pending.copy()
+        self._unconfirmed.discard_many(joined(self._incoming).offsets)
         try:
-            yield self._unconfirmed, [*self._incoming, *self._slices.in_memory()]
+            yield self._unconfirmed
         finally:
             self._unconfirmed = PendingSet()
-
-    def read_rows(
-        self, key: bytes, max_rows: int, max_timers: int
-    ) -> tuple[list[Due], bytes | None]:
-        return self._slices.read_rows(key, max_rows, max_timers)
 
     def confirm(self, due: Due) -> None:
         """Mark these timers as found, during a check that every pending event has a timer.
 
         Outdated timers, which would never fire, do not count.
         """
-        unfired_ms = self._unfired_ms()
-        if unfired_ms is not None:
-            due = due.where(due.due_ms >= unfired_ms)
-            self._unconfirmed.discard_many((self._valid(due) if self.rescheduled else due).offsets)
-
-    @property
-    def is_pruning(self) -> bool:
-        """Whether further checkpoints are needed to remove outdated timers from the store."""
-        return self._pruning.next_key is not None
+        due = due.where(due.due_ms >= self._unfired_ms())
+        self._unconfirmed.discard_many((self._valid(due) if self.rescheduled else due).offsets)
 
     @property
     def has_capacity(self) -> bool:
         """Whether the wheel is low on timers and more remain to be loaded."""
         return self.horizon_ms is not None and len(self.wheel) < self._low_mark
 
-    def missing(self) -> TimerRange:
-        """Return a reader of the timers that are not yet loaded into the timing wheel.
+    def missing(self) -> AbstractContextManager[TimerRange]:
+        """Open a snapshot of the timers that are not yet loaded into the timing wheel.
 
-        No checkpoint may run while the reader is in use.
+        No checkpoint may run until what was read from it is loaded.
         """
         assert self.horizon_ms is not None
-        return self._slices.view(self.horizon_ms)
+        return self.index.reading((self.horizon_ms, 0), NEVER_MS)
 
-    def read(self, view: TimerRange) -> list[Portion]:
+    def read(self, view: TimerRange, step: int = _STEP) -> Portion:
         """Read the next timers to load into the wheel. Does blocking I/O, in any thread."""
-        return view.first(max(1, min(_STEP, self._memory.share // 4))).parts(_STEP)
+        return view.first_milliseconds(max(1, min(step, self._memory.share // 4)))
 
     def load_portion(self, portion: Portion) -> None:
         """Add a batch of timers read from disk to the timing wheel.
@@ -375,13 +368,11 @@ class Timers(View):
         Unsaved timers from the batch's time range are added too. The batch is ignored unless it
         starts exactly where the already loaded time range ends.
         """
-        start_ms = portion.start_ms
+        start_ms = portion.start[0]
         if self.horizon_ms != start_ms:
             return
-        self.horizon_ms = portion.end_ms
-        end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
-        due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
-        self._insert(self._valid(due))
+        self.horizon_ms = None if portion.stop == NEVER else portion.stop[0]
+        self._insert(self.listed(portion))
 
     def load(self, _lsn: int, /) -> None:
         """Load the timer state of the last checkpoint, if any, without filling the wheel yet."""
@@ -393,26 +384,23 @@ class Timers(View):
         self.rescheduled = _decode_rescheduled(self._stored(_RESCHEDULED_KEY))
         kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
-        self._pruning.load()
+        self.index.load()
         self.horizon_ms = BEGINNING_MS
 
     def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
         """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
-        uncounted = self.pending.copy()
-        key: bytes | None = b""
-        while uncounted and key is not None:
-            rows, key = self._slices.read_rows(key, _STEP, _STEP)
-            due = self._valid(joined(rows))
-            mask = uncounted.filter(due.offsets)
-            self.counts.add(due if mask is None else due.where(mask))
-            uncounted.discard_many(due.offsets)
+        start = BEGINNING
+        while start != NEVER:
+            with self.index.reading(start, NEVER_MS) as view:
+                due, _, start = view.first(_STEP)
+            self.counts.add(self._valid(due))
             if has_space():
                 self.counts.spill()
 
     def fill(self) -> None:
         """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
         if self.horizon_ms == BEGINNING_MS:
-            self._load_at_once()
+            self._load_at_once(step=_FIRST_STEP)
             # Skip overdue cancelled timers here, off the event loop: there may be millions.
             while self.has_capacity and self._is_past_horizon(self._started_ms):
                 self._load_at_once()
@@ -432,17 +420,13 @@ class Timers(View):
             (_ENDED + offset.to_bytes(8, "big"), due.to_bytes(8, "little", signed=True))
             for offset, due in self._saving_ended.items()
         ]
-        unfired_ms = self._unfired_ms()
-        since_ms = NEVER_MS if unfired_ms is None else unfired_ms
-        pending = self.pending.copy()
-        pruned = self._pruning.begin_checkpoint(pending, self.rescheduled)
-        rows = self._slices.begin_checkpoint(cut.lsn, since_ms, pending)
-        puts = chain(head, ended, pruned.puts, rows, counts)
-        return Changes(puts, chain(spent, pruned.deletes), [stale_rows(unfired_ms)])
+        live = Live(self.pending.copy(), self.rescheduled.copy())
+        rows, deletes, stale = self.index.begin_checkpoint(cut.lsn, self._unfired_ms(), live)
+        return Changes(chain(head, ended, rows, counts), chain(spent, deletes), stale)
 
     def end_checkpoint(self) -> None:
         """Free the in-memory copies of the timers that the checkpoint has saved."""
-        self._slices.end_checkpoint()
+        self.index.end_checkpoint()
         self.counts.end_checkpoint()
         self._saving_ended = {}
 
@@ -476,15 +460,11 @@ class Timers(View):
 
     def _valid(self, due: Due) -> Due:
         """Filter out duplicate timers and those of events since fired, cancelled or rescheduled."""
+        if self.rescheduled and not self.rescheduled.keys().isdisjoint(due.offsets.tolist()):
+            # Moving an event away and back again leaves two equal timers.
+            return Live(self.pending, self.rescheduled).valid(due).distinct()
         mask = self.pending.filter(due.offsets)
-        if mask is not None:
-            due = due.where(mask)
-        if not self.rescheduled or not due.size:
-            return due
-        rows = zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True)
-        # Moved away and back again leaves two equal entries: the dict keeps one of each.
-        kept = {row: i for i, row in enumerate(rows) if self.rescheduled.get(*row) == row[1]}
-        return due.where(np.array(sorted(kept.values()), dtype=np.intp))
+        return due if mask is None else due.where(mask)
 
     @property
     def _low_mark(self) -> int:
@@ -509,20 +489,20 @@ class Timers(View):
         self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
         self.horizon_ms = BEGINNING_MS
 
-    def _load_at_once(self, taken: Sequence[Due] = ()) -> None:
+    def _load_at_once(self, taken: Sequence[Due] = (), step: int = _STEP) -> None:
         """Read the next timers beyond the horizon into the wheel, without the background loader.
 
         `taken` are timers that the caller has removed from the wheel. If the read fails or raises
         ReadNeeded, they are put back.
         """
         try:
-            portions = self.read(self.missing())
+            with self.missing() as view:
+                portion = self.read(view, step)
         except Exception:
             for due in taken:
                 self.wheel.insert(due.due_ms, due.offsets)
             raise
-        for portion in portions:
-            self.load_portion(portion)
+        self.load_portion(portion)
 
     def _insert(self, due: Due) -> None:
         """Insert timers into the wheel, except those due after the time range it has loaded."""
@@ -531,7 +511,7 @@ class Timers(View):
         if len(due.offsets):
             self.wheel.insert(due.due_ms, due.offsets)
 
-    def _unfired_ms(self) -> int | None:
-        """Return a lower bound on the due times of unfired timers, or None if there are none."""
+    def _unfired_ms(self) -> int:
+        """Return a lower bound on the due times of unfired timers, or `NEVER_MS` without any."""
         times = (self.wheel.next_wakeup_ms(), self._taken_ms, self.horizon_ms)
-        return min((t for t in times if t is not None), default=None)
+        return min((t for t in times if t is not None), default=NEVER_MS)

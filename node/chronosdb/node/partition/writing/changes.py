@@ -11,8 +11,9 @@ from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
+from chronosdb.node.partition.reading.old_search import SearchNeeded
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing import cancel_results
 from chronosdb.node.partition.writing.acks import Acks
@@ -31,15 +32,22 @@ ChangeOutcome = Callable[[Change | ChronosError], None]
 _OVERHEAD: Final = 128
 
 
-class _Stored(NamedTuple):
+class Fields(NamedTuple):
     """The fields of an event that decide whether it may be changed."""
 
     key: bytes | None
     expires_ms: int | None
 
     @classmethod
-    def of(cls, batch: EventBatch, row: int) -> _Stored:
+    def of(cls, batch: EventBatch, row: int) -> Fields:
         return cls(batch.key(row), batch.expires(row))
+
+
+class Hint(NamedTuple):
+    """An id's pending event, found in advance so that the commit need not read anything."""
+
+    offset: int
+    fields: Fields | None
 
 
 class ChangeProposal:
@@ -47,6 +55,9 @@ class ChangeProposal:
 
     The result is "not_found" if the event was erased, or if `key` is given and does not match it.
     With `offset`, only the event at that offset is meant. It is not found if it was replaced.
+
+    If only a search of old events can find the id, the proposal writes nothing and is passed to
+    `search`. That must call `searched` and submit it again, or refuse it.
     """
 
     sheddable = False
@@ -61,18 +72,42 @@ class ChangeProposal:
         outcome: ChangeOutcome,
         key: bytes | None = None,
         offset: int | None = None,
+        *,
+        search: Callable[[ChangeProposal], None],
+        hint: Hint | None = None,
     ) -> None:
-        self._message_id = message_id
+        self._hint = hint
+        self.message_id = message_id
+        self._search = search
+        self._needs_search = False
+        #: Once a search was needed: the events that had the id then, the best match first. An event
+        #: that gets the id during the search is not meant.
+        self._candidates: list[int | None] = []
+        self._is_searched = False
         self._given_offset = offset
         self._key = key
         self._due_ms = due_ms
         self._outcome = outcome
         self._change: Change = "not_found"
         #: The event at an offset, once it was read from disk.
-        self._read: dict[int, _Stored] = {}
+        self._read: dict[int, Fields] = {hint.offset: hint.fields} if hint and hint.fields else {}
 
     def decide(self, staging: Staging) -> Draft | None:
         """Build the CANCEL or MOVE record. Raises InvalidArgument for a disallowed due time."""
+        self._needs_search = False
+        try:
+            return self._decide(staging)
+        except SearchNeeded:
+            self._candidates = [staging.state.dedup.last(self.message_id)]
+            self._needs_search = True
+            return None
+
+    def searched(self, old: Sequence[int]) -> None:
+        """Take the offsets of the id's old events, the latest first."""
+        self._candidates = [*old, *self._candidates]
+        self._is_searched = True
+
+    def _decide(self, staging: Staging) -> Draft | None:
         offset = self._offset(staging) if self._given_offset is None else self._given_offset
         if offset is None or not self._may_find(staging, offset):
             self._change = "not_found"
@@ -93,7 +128,10 @@ class ChangeProposal:
         return self._move(staging, offset, self._due_ms)
 
     def committed(self) -> None:
-        self._outcome(self._change)
+        if self._needs_search:
+            self._search(self)
+        else:
+            self._outcome(self._change)
 
     def refused(self, error: ChronosError) -> None:
         self._outcome(error)
@@ -104,11 +142,15 @@ class ChangeProposal:
         Beyond the dedup window, this finds unfinished events, and expired ids that are still stored.
         A late or retried request then learns that the event has fired or was cancelled.
         """
-        known = staging.find([self._message_id])
+        if self._is_searched:
+            return self._candidates[0]
+        if self._hint and staging.event_state(self._hint.offset) is EventState.PENDING:
+            return self._hint.offset  # No other event can take the id of a pending one.
+        known = staging.find([self.message_id])
         if known is not None and known[0] is not None:
             return known[0]
-        [old] = staging.events.old_offsets([self._message_id])
-        return old[0] if old else staging.state.dedup.last(self._message_id)
+        [old] = staging.events.old_offsets([self.message_id])
+        return old[0] if old else staging.state.dedup.last(self.message_id)
 
     def _may_find(self, staging: Staging, offset: int) -> bool:
         """Tell whether the request may see the event: it is not erased, and the key matches."""
@@ -116,16 +158,16 @@ class ChangeProposal:
             return False
         return self._key is None or is_named_by(self._stored(staging, offset).key, self._key)
 
-    def _stored(self, staging: Staging, offset: int) -> _Stored:
+    def _stored(self, staging: Staging, offset: int) -> Fields:
         """Return the event's fields. Raises ReadNeeded if it must first be read from disk."""
         if offset in self._read:
             return self._read[offset]
         if (stored := staging.in_memory(offset)) is not None:
-            return _Stored.of(stored.batch, offset - stored.start)
+            return Fields.of(stored.batch, offset - stored.start)
 
         async def read() -> None:
             event = await staging.events.one(offset)
-            self._read[offset] = _Stored.of(event.stored.batch, event.start)
+            self._read[offset] = Fields.of(event.stored.batch, event.start)
 
         raise ReadNeeded(read)
 
@@ -159,7 +201,7 @@ class CancelManyProposal:
 
     def __init__(
         self,
-        offsets: Sequence[int],
+        offsets: Int64s,
         due_ms: range,
         outcome: Callable[[int | ChronosError], None],
         *,
@@ -175,7 +217,7 @@ class CancelManyProposal:
         self.nbytes = _OVERHEAD + 8 * len(offsets)
 
     def decide(self, staging: Staging) -> Draft | None:
-        pending = [o for o in self._offsets if self._is_wanted(staging, o)]
+        pending = self._wanted(staging)
         self._count = len(pending)
         parts = []
         if self._repeated_key is not None and not self._has_begun(staging):
@@ -198,6 +240,14 @@ class CancelManyProposal:
         if self._cancel_id is None:
             return False
         return staging.stored_result(cancel_results.bulk_result_id(self._cancel_id)) is not None
+
+    def _wanted(self, staging: Staging) -> list[int]:
+        """Return the offsets to cancel. Only the few that have been changed are checked one by one."""
+        timers = staging.state.timers
+        offsets: list[int] = self._offsets[timers.pending.mask(self._offsets)].tolist()
+        changed = (staging.withdrawn.keys() & offsets) | (timers.rescheduled.keys() & offsets)
+        unwanted = {offset for offset in changed if not self._is_wanted(staging, offset)}
+        return [offset for offset in offsets if offset not in unwanted] if unwanted else offsets
 
     def _is_wanted(self, staging: Staging, offset: int) -> bool:
         if staging.event_state(offset) is not EventState.PENDING:

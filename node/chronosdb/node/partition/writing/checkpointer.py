@@ -21,6 +21,7 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import weakly
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord
@@ -29,12 +30,8 @@ logger = logging.getLogger(__name__)
 
 _FULL_DISK_PAUSE_S: Final = 1.0
 _CHORE_PAUSE_MS: Final = 1000
-#: How often a checkpoint that waits for its turn checks whether it has become urgent.
-_TURN_WAIT_S: Final = 5.0
-#: After a background checkpoint, the next waits this many times as long as it took, up to the
-#: maximum.
-_PAUSE_FACTOR: Final = 4
-_PAUSE_MAX_S: Final = 0.05
+#: How long a checkpoint waits among the chores before it checks whether it has become urgent.
+_CHORE_WAIT_S: Final = 5.0
 #: The limit of unsaved log, in units of `checkpoint_bytes`. A healthy partition stays within two.
 _LAG_CHECKPOINTS: Final = 16
 _LAG_MIN_BYTES: Final = 16 * 1024 * 1024
@@ -52,7 +49,7 @@ class Checkpointer:
         self,
         env: Environment,
         state: PartitionState,
-        in_turn: trio.Lock,
+        lock: LogLock,
         *,
         nbytes: int,
         interval_ms: int,
@@ -62,8 +59,7 @@ class Checkpointer:
     ) -> None:
         self._env = env
         self._state = state
-        #: Shared by the node's partitions, and held for a checkpoint that is due by time alone.
-        self._in_turn = in_turn
+        self._lock = lock
         self._nbytes = nbytes
         self._lag_max_bytes = max(_LAG_CHECKPOINTS * nbytes, _LAG_MIN_BYTES)
         self._interval_ms = interval_ms
@@ -118,6 +114,8 @@ class Checkpointer:
         Raises:
             CorruptRecord: expired ids cannot be read from the log.
         """
+        if self._state.has_chores:
+            self._save_soon()
         while True:
             due_ms = None if self._changed_ms is None else self._changed_ms + self._interval_ms
             if due_ms is None and self._state.age.is_ahead:
@@ -133,20 +131,25 @@ class Checkpointer:
                 await trio.sleep(_FULL_DISK_PAUSE_S)
             elif self._is_due():
                 await self._save_in_turn()
+                await self._save_log_index()
+
+    async def _save_log_index(self) -> None:
+        """Spare the next start from reading the log's open segment from its beginning."""
+        log = self._state.index.log
+        if log.has_unsaved_index:
+            async with self._lock.files:
+                await self._env.threads.run(log.save_index)
 
     async def _save_in_turn(self) -> None:
-        """Write a checkpoint. If it is due only by time, first wait for other partitions' ones."""
+        """Write a checkpoint: as a chore if it is due only by time, and otherwise ahead of those."""
         while not (self._is_full() or self.is_lagging):
-            with trio.move_on_after(_TURN_WAIT_S) as waiting:
-                async with self._in_turn:
+            with trio.move_on_after(_CHORE_WAIT_S) as waiting:
+                async with self._env.heavy.chore():
                     waiting.deadline = inf
-                    began_s = trio.current_time()
                     await self.save()
-                    # Leave most of the interpreter's time to the commits.
-                    took_s = trio.current_time() - began_s
-                    await trio.sleep(min(_PAUSE_FACTOR * took_s, _PAUSE_MAX_S))
                     return
-        await self.save()
+        async with self._env.heavy.step():
+            await self.save()
 
     async def save(self) -> None:
         """Write a checkpoint now. Once started, the write cannot be cancelled.

@@ -59,8 +59,6 @@ class CommitLoop:
         self.senders = Agenda(env.clock, self._wake)
         #: Work that no client waits for, and that many partitions have at the same moment.
         self.chores = Agenda(env.clock, self._wake, of_chores=True)
-        #: Background checkpoints hold this, so that only one at a time competes with the turns.
-        self.checkpointing = trio.Lock()
         self.closing = Closing()
         #: Records the firings and deliveries that waited too long for their turns and commits.
         self.lateness = Lateness()

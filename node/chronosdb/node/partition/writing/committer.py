@@ -133,6 +133,7 @@ class Committer:
         "_cycle",
         "_deferred",
         "_drop",
+        "_ends_with_checkpoint",
         "_env",
         "_events",
         "_job",
@@ -207,7 +208,7 @@ class Committer:
         self._checkpointer = Checkpointer(
             env,
             state,
-            loop.checkpointing,
+            lock,
             nbytes=options.checkpoint_bytes,
             interval_ms=options.checkpoint_interval_ms,
             has_space=log.has_space,
@@ -228,7 +229,7 @@ class Committer:
         #: The next job of the committer's task, and the signal for it.
         self._job: Callable[[], Awaitable[None]] | None = None
         self._wake = Signal()
-        self._paused = self._stopping = self._sealed = False
+        self._paused = self._stopping = self._sealed = self._ends_with_checkpoint = False
         #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
         self._window_checked_ms = self._window_check_ms = 0
@@ -323,14 +324,15 @@ class Committer:
         self._options = options
         self._limits = limits
 
-    def stop(self) -> None:
-        """Ask `run` to finish the queued writes, write a checkpoint and return.
+    def stop(self, *, checkpoint: bool) -> None:
+        """Ask `run` to finish the queued writes, write a `checkpoint` and return.
 
         If the log is sealed for a split, those writes are refused, and there is no checkpoint.
         """
         if self._sealed:  # The split has noted the log's end, so nothing may be appended.
             self.depose(Overloaded("the node is shutting down; try again when it is back"))
         self._stopping = True
+        self._ends_with_checkpoint = checkpoint
         self.hurry()
         self._schedule()
 
@@ -397,7 +399,7 @@ class Committer:
             return
         async with self._lock:
             await self._env.threads.run(self._log.sync)
-        if self._log.has_space():
+        if self._ends_with_checkpoint and self._log.has_space():
             await self._loop.closing.checkpoint(self._checkpointer.save)
 
     async def _run_jobs(self) -> None:

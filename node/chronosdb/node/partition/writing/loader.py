@@ -45,10 +45,8 @@ class Loader:
 
     async def _load(self) -> None:
         # A concurrent checkpoint could move in-memory timers into rows that this read misses.
-        async with self._checkpointer.saving:
+        async with self._env.heavy.chore(), self._checkpointer.saving:
             if self._timers.has_capacity:
-                view = self._timers.missing()
-                for portion in await self._env.threads.run(self._timers.read, view):
-                    self._timers.load_portion(portion)
-                    # Yield to other tasks: a slice can hold millions of timers.
-                    await trio.lowlevel.checkpoint()
+                with self._timers.missing() as view:
+                    portion = await self._env.threads.run(self._timers.read, view)
+                self._timers.load_portion(portion)

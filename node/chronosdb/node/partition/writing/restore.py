@@ -70,12 +70,13 @@ class RestoreProposal:
         self._count = len(rows) + (earlier or 0)
         if not rows:
             return None
-        batch = self._batch.select(rows)
+        is_whole = len(rows) == len(ids)
+        batch = self._batch if is_whole else self._batch.select(rows)
         start = staging.next_offset
         offsets = {ids[row]: offset for offset, row in enumerate(rows, start)}
         originals = {offset: self._originals[row] for offset, row in enumerate(rows, start)}
         targets = links.of_successors(staging, originals)
-        latest = self._latest.select(rows)
+        latest = self._latest if is_whole else self._latest.select(rows)
         staging.add(Stored(batch, start, staging.now_ms), offsets, moved=latest)
         parts = [records.publish(batch, staging.now_ms, staging.epoch)]
         parts += _stage_moves(staging, batch, latest, start)

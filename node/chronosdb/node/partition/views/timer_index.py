@@ -1,0 +1,295 @@
+"""All timers of a partition in due order: the stored ones, and those since the last checkpoint.
+
+The store holds sorted runs (`timer_runs.py`), or rows by time slice below feature level 7
+(`slices.py`). While checkpoints convert those rows, it holds both.
+
+The timer of a cancelled or rescheduled event is *outdated*, and readers skip it. A distant timer that
+is replaced every day would leave hundreds of those. They are therefore *pruned* when they exceed a
+share of the pending ones, at a constant cost per cancel. Pruning and converting advance in steps,
+each within a checkpoint's atomic write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from math import inf
+from typing import Final, NamedTuple
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from chronosdb.node.partition.stored.due import Due, Mark, joined
+from chronosdb.node.partition.stored.view import Changes
+from chronosdb.node.partition.views import slices, timer_runs
+from chronosdb.node.partition.views.timer_runs import Catalog
+from chronosdb.raft import FeatureLevel
+from chronosdb.sched import PendingSet
+from chronosdb.wal import KeyValue
+
+_CATALOG_KEY: Final = b"runs"
+_OUTDATED_KEY: Final = b"outdated"
+_OUTDATED_SHARE: Final = 0.5
+_OUTDATED_MIN: Final = 64
+#: More obsolete pages than this are worth a checkpoint of their own.
+_OBSOLETE_MAX: Final = 256
+#: A slice must be read whole, so a large one is returned in at most this many parts.
+_SLICE_PARTS: Final = 8
+
+_decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
+_decode_outdated: Final = msgspec.msgpack.Decoder(tuple[int, bytes | None]).decode
+
+
+class Live(NamedTuple):
+    """The pending events, and the due times of the rescheduled ones. Other timers are outdated."""
+
+    pending: PendingSet
+    rescheduled: Mapping[int, int]
+
+    def mask(self, due: Due) -> NDArray[np.bool_]:
+        """Tell for each timer whether it is valid."""
+        is_valid = self.pending.mask(due.offsets)
+        if self.rescheduled:
+            latest_ms = map(self.rescheduled.get, due.offsets.tolist(), due.due_ms.tolist())
+            is_valid &= due.due_ms == np.fromiter(latest_ms, np.int64, due.size)
+        return is_valid
+
+    def valid(self, due: Due) -> Due:
+        """Return the timers that are not outdated."""
+        return due.where(self.mask(due))
+
+
+class Portion(NamedTuple):
+    """The timers in [start, stop), in order. Some may be outdated."""
+
+    due: Due
+    start: Mark
+    stop: Mark
+
+
+@dataclass(frozen=True, slots=True)
+class TimerRange:
+    """A snapshot of the timers from `start` until `stop_ms`. Any thread may read it."""
+
+    store: KeyValue
+    start: Mark
+    stop_ms: int
+    #: Those that are in memory, as ordered parts.
+    recent: Sequence[Due]
+    catalog: Catalog | None
+
+    def first(self, wanted: float) -> Portion:
+        """Read about the first `wanted` timers. Does blocking I/O, and may raise ViewsCorrupt."""
+        stop = self.stop_ms, 0
+        parts = list(self.recent)
+        if (key := _first_slice_key(self.catalog)) < slices.END_KEY:
+            due, stop_ms = slices.read(self.store, key, self.start[0], self.stop_ms, wanted)
+            wanted = max(wanted, due.size // _SLICE_PARTS)
+            stop = stop_ms, 0
+            parts.append(due.ordered().between(self.start, stop))
+        if self.catalog is not None:
+            runs = self.catalog.readable()
+            stored, stop = timer_runs.read(self.store, runs, self.start, stop, wanted)
+            parts += stored
+        for part in parts:
+            if part.size > wanted and (mark := part.mark(int(wanted))) > self.start:
+                stop = min(stop, mark)
+        due = joined([part.before(stop) for part in parts]).distinct()
+        if due.size > wanted:
+            stop = due.mark(int(wanted))
+        return Portion(due.before(stop), self.start, stop)
+
+    def first_milliseconds(self, wanted: int) -> Portion:
+        """Do as `first`, but keep timers with the same due time together."""
+        due, start, (stop_ms, offset) = portion = self.first(wanted)
+        if not offset:
+            return portion
+        if due.size and due.mark(0)[0] < stop_ms:
+            return Portion(due.before((stop_ms, 0)), start, (stop_ms, 0))
+        return replace(self, stop_ms=stop_ms + 1).first(inf)
+
+
+class TimerIndex:
+    """The timers of one partition, including outdated ones."""
+
+    def __init__(self, store: KeyValue, feature_level: Callable[[], int]) -> None:
+        self._store = store
+        self._feature_level = feature_level
+        #: Added since the last checkpoint began; bounded by about `checkpoint_bytes` of log.
+        self._unsaved = _Unsaved()
+        #: The timers that the running checkpoint writes.
+        self._saving = _Unsaved()
+        #: Readers use `_saved`, while the checkpoint's thread builds `_next`. None below level 7.
+        self._saved: Catalog | None = None
+        self._next: Catalog | None = None
+        #: The catalogs that open snapshots use, by the snapshot's id.
+        self._in_use: dict[int, Catalog | None] = {}
+        self._has_slices = False
+        #: While slices are pruned: the key at which that continues.
+        self._pruning_key: bytes | None = None
+        #: The cancels and reschedules since the last pruning began.
+        self.outdated = 0
+
+    def load(self) -> None:
+        """Load the last checkpoint. One of version 0.8.0 or earlier has no count, and is pruned."""
+        outdated, catalog = self._store.get_many([_OUTDATED_KEY, _CATALOG_KEY])
+        self.outdated, self._pruning_key = _decode_outdated(outdated) if outdated else (0, b"")
+        self._saved = self._next = None if catalog is None else _decode_catalog(catalog)
+        self._has_slices = catalog is None
+
+    @property
+    def has_runs(self) -> bool:
+        """Whether the last checkpoint that began has the format of feature level 7."""
+        return self._next is not None
+
+    @property
+    def has_work(self) -> bool:
+        """Whether another checkpoint is needed even if nothing is written."""
+        if (catalog := self._saved) is None:
+            return self._pruning_key is not None or (self._has_slices and self._may_write_runs())
+        is_converting = catalog.converted is not None
+        return is_converting or catalog.is_pruning or len(catalog.obsolete) > _OBSOLETE_MAX
+
+    def add(self, due: Due) -> None:
+        self._unsaved.add(due)
+
+    @contextmanager
+    def reading(self, start: Mark, stop_ms: int) -> Iterator[TimerRange]:
+        """Yield a snapshot of a range, whose rows stay stored until the block ends."""
+        recent = self._recent(start, (stop_ms, 0))
+        view = TimerRange(self._store, start, stop_ms, recent, self._saved)
+        self._in_use[id(view)] = view.catalog
+        try:
+            yield view
+        finally:
+            del self._in_use[id(view)]
+
+    def complete(self, portion: Portion) -> Due:
+        """Return a portion's timers, with those that have arrived in memory since it was read."""
+        recent = self._recent(portion.start, portion.stop)
+        return joined([portion.due, *recent]).distinct() if recent else portion.due
+
+    def begin_checkpoint(self, lsn: int, unfired_ms: int, live: Live) -> Changes:
+        """Capture the new timers. All before `unfired_ms` have fired, and `live` must not change."""
+        assert not self._saving
+        self._saving, self._unsaved = self._unsaved, _Unsaved()
+        new = self._saving.parts()
+        has_many = self.outdated > max(_OUTDATED_MIN, _OUTDATED_SHARE * len(live.pending))
+        deletes: list[bytes] = []
+        if self._saved is None and not self._may_write_runs():
+            self._has_slices = True
+            if has_many and self._pruning_key is None:
+                self.outdated = 0
+                self._pruning_key = b""
+            puts = self._slice_rows(new, lsn, live, self.outdated, deletes)
+            return Changes(puts, deletes, [slices.keys_before(unfired_ms)])
+        unconverted = (slices.FIRST_KEY, slices.FIRST_KEY) if self._has_slices else None
+        self._next = Catalog(converted=unconverted) if self._saved is None else self._saved.copy()
+        if has_many and not self._next.is_pruning:
+            self.outdated = 0
+            self._next.prune()
+        may_delete = all(catalog is self._saved for catalog in self._in_use.values())
+        puts = self._run_rows(new, unfired_ms, live, self.outdated, deletes if may_delete else None)
+        return Changes(puts, deletes)
+
+    def end_checkpoint(self) -> None:
+        """Switch to the checkpoint's catalog, and free the timers that it has saved."""
+        self._saving = _Unsaved()
+        self._saved = self._next
+
+    def _may_write_runs(self) -> bool:
+        return self._feature_level() >= FeatureLevel.V7
+
+    def _recent(self, start: Mark, stop: Mark) -> list[Due]:
+        runs = [*self._saving.ordered(), *self._unsaved.ordered()]
+        return [part for run in runs if (part := run.between(start, stop)).size]
+
+    # The methods below run in the checkpoint's thread. They add the keys to delete to `deletes`.
+
+    def _slice_rows(
+        self, new: list[Due], lsn: int, live: Live, outdated: int, deletes: list[bytes]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a checkpoint below feature level 7."""
+        if self._pruning_key is not None:
+            rows = slices.read_step(self._store, self._pruning_key)
+            self._pruning_key = rows.next_key
+            shrunk, emptied = rows.keeping(live.mask(rows.due))
+            deletes += emptied
+            yield from shrunk
+        yield from slices.encoded(live.valid(joined(new)).distinct(), lsn)
+        yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, self._pruning_key))
+
+    def _run_rows(
+        self,
+        new: list[Due],
+        unfired_ms: int,
+        live: Live,
+        outdated: int,
+        deletes: list[bytes] | None,
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a checkpoint. `deletes` is None while an earlier catalog is in use."""
+        catalog = self._next
+        assert catalog is not None
+        if deletes is not None:
+            deletes += catalog.take_garbage()
+            if catalog.converted is not None:
+                start, stop = catalog.converted
+                deletes += (key for key, _ in self._store.scan(start, stop))
+                rows = slices.read_step(self._store, stop)
+                catalog.converted = (stop, rows.next_key or slices.END_KEY) if rows.keys else None
+                new = [*new, rows.due]
+        due = live.valid(joined(new)).distinct()
+        yield from catalog.advance(self._store, due, unfired_ms, live.valid)
+        yield _CATALOG_KEY, msgspec.msgpack.encode(catalog)
+        yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, None))
+
+
+def _first_slice_key(catalog: Catalog | None) -> bytes:
+    """Return the key from which on the rows of `slices.py` are in use."""
+    if catalog is None:
+        return slices.FIRST_KEY
+    return slices.END_KEY if catalog.converted is None else catalog.converted[1]
+
+
+class _Unsaved:
+    """In-memory timers, kept as a few sorted arrays (runs, as in merge sort). Sorting is lazy."""
+
+    def __init__(self) -> None:
+        self._added: list[Due] = []
+        #: The newest due times and offsets. As arrays, single timers would take 50 times the memory.
+        self._due_ms = bytearray()
+        self._offsets = bytearray()
+        # Invariant: each run is in order, and more than twice as long as the next.
+        self._runs: list[Due] = []
+
+    def __bool__(self) -> bool:
+        return bool(self._offsets or self._added or self._runs)
+
+    def add(self, due: Due) -> None:
+        self._due_ms += due.due_ms.tobytes()
+        self._offsets += due.offsets.tobytes()
+
+    def _unpack(self) -> None:
+        if self._offsets:
+            columns = (self._due_ms, self._offsets)
+            self._due_ms = bytearray()
+            self._offsets = bytearray()
+            self._added.append(Due(*(np.frombuffer(column, np.int64) for column in columns)))
+
+    def parts(self) -> list[Due]:
+        """Return all timers without sorting them."""
+        self._unpack()
+        return [*self._runs, *self._added]
+
+    def ordered(self) -> list[Due]:
+        """Return all timers as a few arrays, each in order."""
+        self._unpack()
+        if self._added:
+            run = joined(self._added).ordered()
+            self._added.clear()
+            while self._runs and run.size * 2 >= self._runs[-1].size:
+                run = joined([self._runs.pop(), run]).ordered()
+            self._runs.append(run)
+        return self._runs

@@ -1,0 +1,103 @@
+"""Timers that are due over a year are stored, counted and changed in bulk (I13, I40)."""
+
+from random import Random
+
+import pytest
+import trio
+
+from chronosdb.client import Event
+from chronosdb.node.api import restoring
+from chronosdb.node.partition import pending
+from chronosdb.node.partition.views import slices
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.raft import LATEST_LEVEL, FeatureLevel
+from tests.support.feature_levels import install
+from tests.support.in_process import START_MS, broker
+
+DAY_MS = 86_400_000
+FIRST_MS = START_MS // DAY_MS * DAY_MS + 2 * DAY_MS
+
+
+async def publish(db, count, span_ms=365 * DAY_MS):
+    random = Random(count)
+    times = [FIRST_MS + random.randrange(span_ms) for _ in range(count)]
+    await db.publish_many("t", [Event(payload=b"", schedule_ts=at) for at in times])
+    return sorted(times)
+
+
+def rows(node, kind):
+    return sum(b"timer:%s:" % kind in key for key, _ in node.views.store.scan())
+
+
+async def listed(db):
+    return [one.schedule_ts async for one in db.pending("t")]
+
+
+async def test_the_rows_follow_the_number_of_timers(node, db):
+    await publish(db, 3000)
+    await node.restart()
+    assert rows(node, b"run") == 2
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("span_ms", [1, 200_000, 365 * DAY_MS])
+async def test_a_count_is_exact_at_any_bounds(node, db, monkeypatch, span_ms):
+    monkeypatch.setattr(pending, "_STEP_MAX", 16)
+    times = await publish(db, 150, span_ms)
+    await node.restart()
+    times += await publish(db, 50, span_ms)
+    await db.cancel_where("t", start=times[20], end=times[30])
+    left = [at for at in times if not times[20] <= at < times[30]]
+    bounds = sorted({FIRST_MS - 1, FIRST_MS, times[7], times[140] + 1, FIRST_MS + 100 * DAY_MS})
+    for index, start in enumerate(bounds):
+        assert await db.count_pending("t", start=start) == sum(at >= start for at in left)
+        assert await db.count_pending("t", end=start) == sum(at < start for at in left)
+        for end in bounds[index + 1 :]:
+            expected = sum(start <= at < end for at in left)
+            assert await db.count_pending("t", start=start, end=end) == expected
+
+
+@pytest.mark.long
+async def test_many_ids_are_cancelled_without_a_read_in_a_commit(node, db, monkeypatch):
+    names = [(f"e{n}", f"k{n}") for n in range(200)]
+    events = [Event(payload=b"", schedule_ts=FIRST_MS, message_id=i, key=key) for i, key in names]
+    await db.publish_many("t", events)
+    await node.restart()
+    monkeypatch.delattr(Committer, "_read")
+    results = await db.cancel_many("t", [("e0", "another"), *names[1:]])
+    assert [one.outcome for one in results] == ["not_found"] + ["cancelled"] * 199
+
+
+async def test_a_cancel_and_its_undo_report_their_progress(db, monkeypatch):
+    monkeypatch.setattr(restoring, "_STEP_EVENTS", 8)
+    times = await publish(db, 30)
+    seen = []
+    await db.cancel_where("t", progress=seen.append)
+    await db.restore_cancelled("t", since=START_MS, progress=seen.append)
+    assert seen == [30, 0, 30]
+    assert await listed(db) == times
+
+
+@pytest.mark.long
+async def test_slices_are_converted_once_the_upgrade_is_final(autojump_clock, monkeypatch):
+    monkeypatch.setattr(slices, "_STEP_ROWS", 16)
+    async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=0) as node:
+        install(node, FeatureLevel.V6)
+        await node.start()
+        async with node.library() as db:
+            await db.create_topic("t")
+            times = await publish(db, 200)
+            install(node, LATEST_LEVEL)
+            await node.restart()
+            await db.cancel_where("t", start=times[100])
+            await trio.sleep(60)
+            assert rows(node, b"row") == 100  # The others were pruned.
+            assert not rows(node, b"run")
+            await db.cluster.finalize_upgrade()
+            await db.publish("t", b"")
+            with trio.fail_after(120):
+                while rows(node, b"row"):
+                    assert await listed(db) == times[:100]
+                    await trio.sleep(1)
+            await node.restart()
+            assert await listed(db) == times[:100]

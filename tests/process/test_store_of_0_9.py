@@ -1,0 +1,69 @@
+"""A store opens whole with what 0.9.0 can write, and its recording in `tests/released` lacks."""
+
+import time
+from contextlib import closing
+
+import click
+import pytest
+
+from bench.node_process import NodeProcess
+from chronosdb.client import Event
+from chronosdb.client.sync import connect
+from chronosdb.wal import LevelKV
+from tests.process.rolling_upgrade import extract
+
+pytestmark = pytest.mark.long
+
+DAY_MS = 86_400_000
+OPTIONS = ("--checkpoint-interval", "100ms")
+
+
+def rows(node, *kinds):
+    """Stop a node, and count its views' rows of each kind."""
+    node.stop()
+    with closing(LevelKV.open_or_rebuild(str(node.data_dir / "views"))) as store:
+        keys = [key for key, _ in store.scan()]
+    return [sum(kind in key for key in keys) for kind in kinds]
+
+
+def write_until(node, kinds, expected):
+    """Let the node write checkpoints until its views have so many rows. Leave it stopped."""
+    for _ in range(10):
+        with connect(node.address) as db:
+            for _ in range(10):
+                db.publish("jobs", b"")
+                time.sleep(0.2)
+        if expected(*rows(node, *kinds)):
+            return
+        node.start()
+    pytest.fail(f"the views have {rows(node, *kinds)} rows of {kinds}")
+
+
+def test_old_unfinished_events_and_pruned_timers_survive(tmp_path, monkeypatch):
+    try:
+        _, variable = extract("ca23d066", tmp_path / "source")
+    except click.ClickException as error:
+        pytest.skip(error.message)
+    times = [time.time_ns() // 1_000_000 + day * DAY_MS for day in range(1, 301)]
+    with monkeypatch.context() as released:
+        released.setenv(*variable.split("=", 1))
+        with NodeProcess(tmp_path, OPTIONS) as node:
+            with connect(node.address) as db:
+                db.create_topic("jobs", dedup_window_ms=1000)
+                db.create_group("jobs", "idle")
+                db.publish("jobs", b"old", message_id="job")
+                db.create_topic("timers")
+                db.publish_many("timers", [Event(payload=b"", schedule_ts=at) for at in times])
+            node.stop()
+            node.start()
+            with connect(node.address) as db:
+                db.cancel_where("timers", start=times[100])
+            write_until(node, (b"old:id:", b"timer:row:"), lambda old, left: old and left == 100)
+    with NodeProcess(tmp_path, OPTIONS) as node:
+        write_until(node, (b"timer:row:", b"timer:run:"), lambda left, pages: pages and not left)
+        node.start()
+        with connect(node.address) as db:
+            assert db.get("jobs", "job").payload == b"old"
+            assert [one.schedule_ts for one in db.pending("timers")] == times[:100]
+            assert db.restore_cancelled("timers", since=times[0] - 2 * DAY_MS).restored == 200
+            assert db.count_pending("timers", start=times[50]) == 250
