@@ -168,13 +168,13 @@ async def reminders(span_ms, node, db, count):
     await db.create_topic("t", PARTITIONS)
     yield SETUP
     first_ms = node.now_ms + 86_400_000
-    year = Reminders(count, 0)
+    year = Reminders(count, first_ms)
     events = [year.event(number) for number in range(count)]
     for start in range(0, count, count // 10):
         batch = [
             Event(
                 payload=b"",
-                schedule_ts=first_ms + one.schedule_ts * span_ms // YEAR_MS,
+                schedule_ts=first_ms + (one.schedule_ts - first_ms) * span_ms // YEAR_MS,
                 message_id=one.message_id,
                 key=one.key,
             )

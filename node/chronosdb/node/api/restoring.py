@@ -31,7 +31,7 @@ from chronosdb.wire import messages as m
 #: The events of one page, unless a single event is larger.
 _PAGE_BYTES: Final = 1024 * 1024
 #: The events of a page that are restored by one record, in steps of heavy work.
-_STEP_EVENTS: Final = 512
+_STEP_EVENTS: Final = 256
 
 
 class Restorer:
@@ -143,10 +143,8 @@ class Restorer:
         """Name what a restore does with each event. None means that the request does not select it."""
         offsets = found.offsets.tolist()
         ids = batch.ids()
-        await leader.give_way()
         holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
-        await leader.give_way()
         schedules = self._metadata.view.schedules
         now_ms = leader.now_ms
         window_start_ms = leader.times.before(now_ms - leader.dedup_window_ms)

@@ -29,8 +29,9 @@ _GROWTH: Final = 0.25
 _GROWTH_BYTES: Final = 16 * 2**20
 #: So does this number of further objects, which keeps each collection short.
 _GROWTH_BLOCKS: Final = 100_000
-#: The CPU time from which a collection counts as slow.
-_SLOW_S: Final = 0.025
+#: The CPU time from which a collection counts as slow. A busy node takes several times as long as
+#: the pause to catch up.
+_SLOW_S: Final = 0.005
 #: The least growth for which frozen objects are scanned.
 _UNFREEZE_BYTES: Final = 512 * 2**20
 #: Python's own allocator reports only the number of its blocks. This is their usual mean size.

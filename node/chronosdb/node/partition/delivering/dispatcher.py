@@ -91,6 +91,10 @@ class Progress:
     limited_keys: int = 0
 
 
+#: After a longer turn than this, the next gives way to the other partitions.
+_LONG_TURN_MS: Final = 2
+
+
 class Dispatcher:
     """Delivers one partition's events to its consumer groups."""
 
@@ -118,6 +122,7 @@ class Dispatcher:
         self._state = state
         self._events = events
         self._agenda = agenda = loop.senders
+        self._chores = loop.chores
         self._on_corruption = on_corruption
         self._prefetcher = Prefetcher(
             env.clock,
@@ -164,6 +169,7 @@ class Dispatcher:
         self._led_ms: int | None = None
         #: Whether the node has been without its lease, and so has refused acks and renewals.
         self._was_suspended = False
+        self._gives_way = False
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
         #: The names of the active groups that the next turn serves, as an ordered set.
@@ -224,7 +230,7 @@ class Dispatcher:
         """Serve a group at once, ahead of the others. Its gate calls this to admit it."""
         self._woken[group.name] = None
         self._woken.move_to_end(group.name, last=False)
-        self._turn()
+        self._continue()
 
     def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
         """Start delivering to a consumer group that already exists in this partition.
@@ -535,7 +541,7 @@ class Dispatcher:
         Nothing is sent while the node lacks its lease. Members cannot renew their leases then
         either, so they get extra time when the node has it again.
         """
-        if self._stopping or self.holds.handovers or self._nursery is None:
+        if self._gives_way or self._stopping or self.holds.handovers or self._nursery is None:
             return
         if not self.holds.may_send():
             self._was_suspended = True
@@ -553,12 +559,23 @@ class Dispatcher:
                 if group is not None and self._serve(group, now):
                     # The group used up its turn: move it to the back and let other tasks run.
                     self._woken[group.name] = None
-                    self._agenda.next_turn(self._turn)
-                    break
-            if self._woken:
+                    self._give_way()
+                    return
+            if self._woken and self._env.clock.monotonic_ms() - now.monotonic_ms > _LONG_TURN_MS:
+                self._give_way()
+            elif self._woken:
                 self._agenda.soon(self._turn)
         except CorruptRecord as error:
             self._on_corruption(error)
+
+    def _give_way(self) -> None:
+        """Take the next turn among the chores, so that a backlog delays no other partition."""
+        self._gives_way = True
+        self._chores.next_turn(self._continue)
+
+    def _continue(self) -> None:
+        self._gives_way = False
+        self._turn()
 
     def _serve(self, group: Group, now: Instant) -> bool:
         """Expire a group's leases and send its events. Return True if more could be sent.

@@ -38,10 +38,10 @@ _STEP: Final = 256
 _SOLE_STEP: Final = 1024
 #: Events handled for one group before the next group gets a turn: a few milliseconds of work.
 _TURN: Final = 4096
+#: The same for a fair group, which picks its events one by one.
+_FAIR_TURN: Final = 192
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
-#: So does leasing a run of positions. A fair group leases nearly every event by itself.
-_GRANT_COST: Final = 12
 _GAPS_PER_TURN: Final = 512
 #: After this many small batches with events to skip, a sweep checks the next `_SWEEP_EVENTS` at
 #: once.
@@ -90,7 +90,8 @@ class Sender:
         end = self._ready_end(group)
         visible = group.queue.visible
         taken = 0
-        step = _STEP if group.pool.sole is None or type(group.queue) is FairQueue else _SOLE_STEP
+        step = _STEP if group.pool.sole is None else _SOLE_STEP
+        turn = _FAIR_TURN if type(group.queue) is FairQueue else _TURN
         # Call `has_work` even during a sweep. It marks due retries as seen; otherwise their timer
         # fires again at once and the loop spins.
         while group.queue.has_work(end, now) and not group.is_sweeping:
@@ -98,10 +99,10 @@ class Sender:
             if member is None:
                 group.wait_for_members(has_events=True)
                 return False
-            limit = min(step, group.capacity(member))
-            if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
+            limit = min(step, turn, group.capacity(member))
+            if taken >= turn or (group.gate and not (limit := self._admit(group, limit))):
                 group.pool.note_backlog(group.host.wake, has_events=True)
-                return taken >= _TURN
+                return taken >= turn
             expiry = GroupFilter(
                 group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
             )
@@ -135,7 +136,7 @@ class Sender:
             if handled < upto:
                 group.queue.undo_take(grants, handled, now.wall_ms)
                 upto = handled
-            taken += upto + _SLICE_COST * len(loaded.slices) + _GRANT_COST * len(grants)
+            taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants, visible)[:upto], expiry, limit, end)
             group.count_slots(member)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
+from typing import Final
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.reading.resources import PageBuffer
 from chronosdb.sched import FairQueue, Grant, LookAheadQueue
+
+#: The keys that one turn gives to the queue: a few milliseconds of work.
+_TURN_KEYS: Final = 384
 
 
 class KeyedReader(GroupReader):
@@ -44,7 +48,8 @@ class KeyedReader(GroupReader):
         run = None if self._keys.waiting else queue.keys_wanted(first, end)
         if run is None:
             return has_reread
-        keys, expiries = _keys_in_memory(self._keys, *run)
+        stop = min(run[1], self.visible.after(run[0], _TURN_KEYS))
+        keys, expiries = _keys_in_memory(self._keys, run[0], stop)
         if keys:
             queue.add_keys(run[0], keys)
             queue.add_expiries(expiries)
