@@ -91,8 +91,9 @@ class Progress:
     limited_keys: int = 0
 
 
-#: After a longer turn than this, the next gives way to the other partitions.
+#: After a long turn that leaves work, a partition takes its turns among the chores for a while.
 _LONG_TURN_MS: Final = 2
+_GIVE_WAY_MS: Final = 200
 
 
 class Dispatcher:
@@ -169,7 +170,7 @@ class Dispatcher:
         self._led_ms: int | None = None
         #: Whether the node has been without its lease, and so has refused acks and renewals.
         self._was_suspended = False
-        self._gives_way = False
+        self._gives_way_until_ms = 0
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
         #: The names of the active groups that the next turn serves, as an ordered set.
@@ -230,7 +231,7 @@ class Dispatcher:
         """Serve a group at once, ahead of the others. Its gate calls this to admit it."""
         self._woken[group.name] = None
         self._woken.move_to_end(group.name, last=False)
-        self._continue()
+        self._serve_woken()
 
     def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
         """Start delivering to a consumer group that already exists in this partition.
@@ -533,15 +534,23 @@ class Dispatcher:
                     self._nursery = None
         finally:
             self._agenda.cancel(self._turn)
+            self._chores.cancel(self._serve_woken)
             self._prefetcher.close()
 
     def _turn(self) -> None:
+        """Serve the woken groups. During a backlog, let all other partitions go first."""
+        if self._gives_way_until_ms and self._env.clock.monotonic_ms() < self._gives_way_until_ms:
+            self._chores.soon(self._serve_woken)
+        else:
+            self._serve_woken()
+
+    def _serve_woken(self) -> None:
         """Serve the woken groups in order, and schedule another turn if some remain.
 
         Nothing is sent while the node lacks its lease. Members cannot renew their leases then
         either, so they get extra time when the node has it again.
         """
-        if self._gives_way or self._stopping or self.holds.handovers or self._nursery is None:
+        if self._stopping or self.holds.handovers or self._nursery is None:
             return
         if not self.holds.may_send():
             self._was_suspended = True
@@ -559,23 +568,14 @@ class Dispatcher:
                 if group is not None and self._serve(group, now):
                     # The group used up its turn: move it to the back and let other tasks run.
                     self._woken[group.name] = None
-                    self._give_way()
-                    return
-            if self._woken and self._env.clock.monotonic_ms() - now.monotonic_ms > _LONG_TURN_MS:
-                self._give_way()
-            elif self._woken:
+                    self._gives_way_until_ms = now.monotonic_ms + _GIVE_WAY_MS
+                    break
+            if self._woken:
                 self._agenda.soon(self._turn)
+                if self._env.clock.monotonic_ms() - now.monotonic_ms > _LONG_TURN_MS:
+                    self._gives_way_until_ms = now.monotonic_ms + _GIVE_WAY_MS
         except CorruptRecord as error:
             self._on_corruption(error)
-
-    def _give_way(self) -> None:
-        """Take the next turn among the chores, so that a backlog delays no other partition."""
-        self._gives_way = True
-        self._chores.next_turn(self._continue)
-
-    def _continue(self) -> None:
-        self._gives_way = False
-        self._turn()
 
     def _serve(self, group: Group, now: Instant) -> bool:
         """Expire a group's leases and send its events. Return True if more could be sent.
