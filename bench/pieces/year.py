@@ -126,8 +126,6 @@ def _three_nodes(pending: int, seconds: float, lab: Lab) -> Figures:
         figures = {"empty failover s": _fail_over(lab, nodes, traffic, seconds)}
         _restart(lab, nodes, *FILL_OPTIONS)
         fill(lab, addresses(nodes), traffic.reminders)
-        for node in nodes:
-            node.wait_until_idle(timeout_s=120)
         _restart(lab, nodes)
         figures["failover s"] = _fail_over(lab, nodes, traffic, seconds)
         with traffic.running(lab, nodes):
@@ -175,6 +173,8 @@ def _back_up_and_receive(lab: Lab, nodes: Sequence[NodeProcess], traffic: _Traff
             _chronos("backup", "restore", str(backup), *node.settings)
     _restart(lab, nodes)
     figures["restore and start s"] = time.monotonic() - began_s
+    _wait_until_indexed(nodes)  # As in the months that the clock skips.
+    figures["indexed s"] = time.monotonic() - began_s
     return {**figures, **_receive_the_year(lab, nodes, traffic)}
 
 
@@ -227,6 +227,16 @@ async def _receive(address: str, wanted: int, until_ms: int) -> tuple[Int64s, In
                 wanted -= sum(event.schedule_ts < until_ms for event in own)
                 acks.start_soon(batch.ack)
     return np.array(numbers, np.int64), np.array(times_ms, np.int64)
+
+
+def _wait_until_indexed(nodes: Sequence[NodeProcess]) -> None:
+    """Wait until the nodes are idle, and have stopped adding index files."""
+    seen = None
+    while (files := {one for node in nodes for one in node.data_dir.rglob("*.events")}) != seen:
+        seen = files
+        for node in nodes:
+            node.wait_until_idle(timeout_s=120)
+        time.sleep(3)
 
 
 def _restart(lab: Lab, nodes: Sequence[NodeProcess], *options: str) -> None:

@@ -32,6 +32,8 @@ T = TypeVar("T")
 
 #: The size of one read on behalf of a request.
 READ_BYTES: Final = 4 * 1024 * 1024
+#: A delivery's read of this many events belongs to a backlog.
+_BACKLOG_EVENTS: Final = 256
 
 
 class Fetcher:
@@ -149,7 +151,14 @@ class Fetcher:
                 due = reader.fired(runs, wanted)
             return due, self._lookup.read(reader, due.offsets, nbytes)
 
-        due, pages = await self.in_thread(read)
+        index = self._state.index
+        is_scan = (
+            index.missed
+            and index.unindexed_bytes > index.file_bytes
+            and only.total(runs) >= _BACKLOG_EVENTS
+        )
+        async with self.resources.scanning if is_scan else nullcontext():
+            due, pages = await self.in_thread(read)
         self._keep(reader)
         return due, self._shown(due.offsets, pages)
 

@@ -33,6 +33,9 @@ class ReadResources:
         self.cache = RecordCache(cache_bytes)
         self.indexers = Indexers()
         self.threads = trio.Semaphore(_THREADS)
+        #: Held for a backlog's read while index files are missing, as after a restore. Each such read
+        #: scans much of a log, and many at once would leave no time for building those files.
+        self.scanning = trio.Lock()
         self._limit = cache_bytes // 2
         #: When each non-empty buffer was last filled, oldest first.
         self._filled_s: dict[PageBuffer, float] = {}
