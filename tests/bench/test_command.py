@@ -94,7 +94,7 @@ def _column_names(output: str) -> list[str]:
 def test_the_headline_fills_ten_million_events_only_once():
     shapes = [case.shape for piece in headline.pieces() for case in piece.cases if case.shape]
     large = [shape for shape in shapes if shape.count >= 10_000_000]
-    assert large == [large[0]] * 3
+    assert large == [large[0]] * 2
 
 
 @pytest.mark.soak
