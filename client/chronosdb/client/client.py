@@ -755,7 +755,8 @@ class Client:
             overdue: What happens to events whose due time has passed: "deliver" or "skip".
             dry_run: Only count.
             cancel_id: From a `CancelPeriod`. Events that were cancelled again since are left alone.
-            progress: Called after each page with the number restored so far.
+            progress: Called after each page with the number of events so far. Without `overdue`,
+                all events are checked first, so the number then starts again from 0.
 
         Raises:
             InvalidArgument: `cancel_id` is None or malformed.

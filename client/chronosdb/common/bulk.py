@@ -136,6 +136,11 @@ def _check_no_overdue(counted: RestoreResult) -> None:
         )
 
 
+def _check_progress(progress: object) -> None:
+    if progress is not None and not callable(progress):
+        raise InvalidArgument(f"progress must be a function of one number, not {progress!r:.50}")
+
+
 def withdrawal(*, queued: bool, retries: bool, running: bool) -> type[m.Withdraw] | None:
     """Return the request that cancels one id with these options; None for a plain `Change`."""
     if running:
@@ -161,6 +166,7 @@ async def cancel(
 
     Return the number of events, and the cursor at which `walk` stopped early, if it did.
     """
+    _check_progress(progress)
     kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else m.CancelWhere
     kind = m.WithdrawRunningWhere if running else kind
     first_sent_s: dict[int, float] = {}
@@ -198,6 +204,7 @@ async def restore(
 
     Return the outcome and the walk's cursor.
     """
+    _check_progress(progress)
     since_ms = MIN_TIME_MS if since_ms is None else since_ms
     until_ms = MAX_TIME_MS + 1 if until_ms is None else until_ms
 
@@ -217,7 +224,7 @@ async def restore(
             # The next page needs a new token. Only a retry of this page may repeat it.
             del tokens[partition]
             if progress is not None:
-                progress(0 if is_check else result.restored)
+                progress(result.restored)
             return page.next
 
         cursor = await walk(step)

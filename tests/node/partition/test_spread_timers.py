@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from chronosdb.client import Event
+from chronosdb.client import Event, InvalidArgument
 from chronosdb.node.api import restoring
 from chronosdb.node.partition import pending
 from chronosdb.node.partition.views import slices
@@ -68,13 +68,20 @@ async def test_many_ids_are_cancelled_without_a_read_in_a_commit(node, db, monke
     assert [one.outcome for one in results] == ["not_found"] + ["cancelled"] * 199
 
 
+async def test_a_wrong_progress_is_refused_before_anything_is_cancelled(db):
+    await publish(db, 3)
+    with pytest.raises(InvalidArgument, match="progress"):
+        await db.cancel_where("t", progress=True)
+    assert await db.count_pending("t") == 3
+
+
 async def test_a_cancel_and_its_undo_report_their_progress(db, monkeypatch):
     monkeypatch.setattr(restoring, "_STEP_EVENTS", 8)
     times = await publish(db, 30)
     seen = []
     await db.cancel_where("t", progress=seen.append)
     await db.restore_cancelled("t", since=START_MS, progress=seen.append)
-    assert seen == [30, 0, 30]
+    assert seen == [30, 30, 30]
     assert await listed(db) == times
 
 

@@ -177,6 +177,7 @@ def cancel(
     if start_ms is None and end_ms is None and key is None and not everything:
         raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
     where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key)}
+    found = None
     if not (yes or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
         found = app.run(
             lambda db: (
@@ -193,7 +194,7 @@ def cancel(
     period = CancelPeriod()
     number = None
     try:
-        with app.output.steps("counting" if dry_run else "cancelling", None) as show:
+        with app.output.steps("counting" if dry_run else "cancelling", found) as show:
             options = {"dry_run": dry_run, "period": period, "progress": show, **where, **reach}
             number = app.run(lambda db: db.cancel_where(topic, **options))
     finally:
@@ -282,8 +283,9 @@ def restore(
     elif since_ms is None:
         raise click.UsageError("No events selected: pass --cancel-id or --since.")
     where |= {"since": since_ms, "until": until_ms, "overdue": overdue, "dry_run": dry_run}
+    title = "restoring" if overdue else "checking, then restoring"
     try:
-        with app.output.steps("counting" if dry_run else "restoring", None) as show:
+        with app.output.steps("counting" if dry_run else title, None) as show:
             result = app.run(lambda db: db.restore_cancelled(topic, **where, progress=show))
     except Conflict as error:
         if "overdue" not in error.details:

@@ -17,12 +17,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple, final
+from typing import Final, Protocol, TypeVar, TypeVarTuple, final
 
 import trio
-
-if TYPE_CHECKING:
-    from chronosdb.node.runtime.environment import Threads
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -41,11 +38,19 @@ _REST_MAX_S: Final = 0.05
 _LOAD_S: Final = 0.1
 
 
+class _Threads(Protocol):
+    """The part of `environment.Threads` that heavy work uses."""
+
+    async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T: ...
+    def loop_cpu_s(self) -> float: ...
+    def process_cpu_s(self) -> float: ...
+
+
 @final
 class HeavyWork:
     """Schedules the steps of all heavy work on one node."""
 
-    def __init__(self, threads: Threads) -> None:
+    def __init__(self, threads: _Threads) -> None:
         self._threads = threads
         #: Held by the step that is next, and by the chore that is next.
         self._next = trio.StrictFIFOLock()
