@@ -179,9 +179,9 @@ async def test_a_problem_ends_when_nothing_waits_and_returns_with_a_failure(
     net.receiver.respond = lambda _: status
     await db.webhooks.create("t", "g", URL, backoff="1h")
     await publish(db, 5)
-    await trio.sleep(60)
+    await trio.sleep(60.5)  # Probes begin at whole seconds, and the cancel would skip one.
     assert list(await problems(db)) == [problem]
-    await db.cancel_where("t", queued=True, retries=True)
+    assert await db.cancel_where("t", queued=True, retries=True) == 5
     await trio.sleep(11)
     assert await problems(db) == {}
     await publish(db, 1, "later")
