@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 from contextlib import contextmanager
+from functools import partial
 from queue import SimpleQueue
 
 import trio
@@ -283,8 +284,12 @@ class Http:
 class Kafka:
     """A Kafka producer, which chooses the partition itself."""
 
-    def __init__(self, world, last_partition=None):
-        """With `last_partition`, first send that one a record that cancels nothing."""
+    def __init__(self, world, last_partition=None, producer_id=None):
+        """With `last_partition`, first send that one a record that cancels nothing.
+
+        With `producer_id`, use the sequence number of such a record again, and then send a retry.
+        """
+        self._producer_id = producer_id
         self._world = world
         self._last_partition = last_partition
         self.knows_count = False
@@ -300,13 +305,20 @@ class Kafka:
 
     async def _produce(self, partition, content, value, **options):
         key = content.key and content.key.encode()
+        nothing = record(None, key=b"unused", event_id="unused", timestamp=0)
         async with self._world.kafka(partition) as raw:
             if self._last_partition:  # It is refused if another node leads that partition.
-                nothing = record(None, key=b"unused", event_id="unused", timestamp=0)
                 result = await raw.produce(nothing, partition=self._last_partition)
                 self.knows_count = not result.error_code
             one = record(value, key=key, event_id=content.id, **options)
-            code = (await raw.produce(one, partition=partition)).error_code
+            if self._producer_id is not None:
+                numbers = {"partition": partition, "sequence": 0, "producer_id": self._producer_id}
+                send = partial(raw.produce, **numbers)
+                assert not (await send(nothing)).error_code
+                code = (await send(one)).error_code
+                assert (await send(one)).error_code == code
+            else:
+                code = (await raw.produce(one, partition=partition)).error_code
         assert code in {0, _INVALID_RECORD}, code
         return not code
 

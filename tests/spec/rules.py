@@ -157,7 +157,10 @@ class Rules:
             await self._transact(self.world.db.transaction(), effect)
         elif via == "kafka":
             # Every other producer first shows that it knows all partitions.
-            kafka = Kafka(self.world, len(model.logs) - 1 if content.number % 2 else None)
+            last_partition = len(model.logs) - 1 if content.number % 2 else None
+            # Two of three reuse a sequence number and retry, which must make no difference.
+            producer_id = next(self.world.producer_ids) if content.number % 3 else None
+            kafka = Kafka(self.world, last_partition, producer_id)
             accepted = await kafka.publish(content, partition)
             answer = model.produce(content, partition, kafka.knows_count)
             expect("Kafka publish", accepted, answer != "conflict")

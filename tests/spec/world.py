@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from contextlib import asynccontextmanager, suppress
 from unittest.mock import patch
 
@@ -86,6 +87,7 @@ class World:
         self.receiver = internet.receiver
         self.proxy = Proxy()
         self.db = None
+        self.producer_ids = itertools.count()
         self._turn = 0
 
     def api(self):

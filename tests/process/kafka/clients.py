@@ -169,18 +169,18 @@ class Kcat(Confluent):
 
 class KafkaJs(Client):
     def create(self):
-        self._run("create", PARTITIONS)
+        self.run("create", PARTITIONS)
 
     def schedule(self, delays_ms):
-        self._run("schedule", delays_ms)
+        self.run("schedule", delays_ms)
 
     def consume(self, count):
-        return self._run("consume", count)
+        return self.run("consume", count)
 
     def delete(self):
-        self._run("delete", None)
+        self.run("delete", None)
 
-    def _run(self, step, argument):
+    def run(self, step, argument):
         script = Path(__file__).with_name("kafkajs_client.js")
         command = ["node", script, self.servers, self.name, step, json.dumps(argument)]
         return json.loads(subprocess.check_output(command, timeout=TIMEOUT_S).splitlines()[-1])

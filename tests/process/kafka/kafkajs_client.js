@@ -1,4 +1,4 @@
-// One step of the scenario in clients.py, with kafkajs. The last line of output is the result.
+// One step of a test in test_clients.py, with KafkaJS. The last line of output is the result.
 const assert = require("node:assert");
 const { Kafka } = require("kafkajs");
 
@@ -13,6 +13,13 @@ async function using(client, work) {
     await client.disconnect();
   }
 }
+
+const record = (partition, value, delay = "0") => ({ partition, value, headers: { "chronos-delay-ms": delay } });
+const send = (sender, ...messages) =>
+  sender.send({ topic: name, messages }).then(
+    () => "ok",
+    (error) => error.type,
+  );
 
 const steps = {
   create: (numPartitions) =>
@@ -39,6 +46,31 @@ const steps = {
           },
         }),
       );
+    }),
+
+  sendAfterRefusal: () =>
+    using(kafka.producer({ idempotent: true }), async (producer) => [
+      await send(producer, record(0, "a", "soon"), record(1, "b")),
+      await send(producer, record(1, "c")),
+      await send(producer, record(1, "d")),
+    ]),
+
+  sendAfterAbort: () =>
+    using(kafka.producer({ idempotent: true, transactionalId: name }), async (producer) => {
+      const first = await producer.transaction();
+      const outcomes = [await send(first, record(0, "a", "soon"), record(1, "b"))];
+      await first.abort();
+      const second = await producer.transaction();
+      outcomes.push(await send(second, record(1, "b")), await send(second, record(1, "c")));
+      await second.commit();
+      return outcomes;
+    }),
+
+  reset: () =>
+    using(kafka.admin(), async (admin) => {
+      await admin.resetOffsets({ groupId: name, topic: name, earliest: true });
+      const [{ partitions }] = await admin.fetchOffsets({ groupId: name, topics: [name], resolveOffsets: true });
+      return partitions.map(({ offset }) => offset);
     }),
 
   delete: () =>

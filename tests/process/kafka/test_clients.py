@@ -17,6 +17,10 @@ from tests.process.kafka.deployments import deployed
 from tests.support.soak import soak_after
 
 HAS_TOOLS = shutil.which("kcat") and Path(__file__).with_name("node_modules").exists()
+needs_tools = pytest.mark.skipif(
+    not HAS_TOOLS and "CHRONOSDB_TEST_KAFKA_TOOLS" not in os.environ,
+    reason="needs kcat, and `npm install --no-package-lock --prefix tests/process/kafka`",
+)
 
 
 @asynccontextmanager
@@ -85,9 +89,41 @@ async def test_python_clients(kind, tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.skipif(
-    not HAS_TOOLS and "CHRONOSDB_TEST_KAFKA_TOOLS" not in os.environ,
-    reason="needs kcat, and `npm install --no-package-lock --prefix tests/process/kafka`",
-)
+@needs_tools
 async def test_kcat_and_kafkajs(tmp_path):
     await run_side_by_side(["Kcat", "KafkaJs"], "standalone", tmp_path)
+
+
+@asynccontextmanager
+async def kafkajs(directory):
+    """Yield a native client, and a function that runs a step on a topic with two partitions."""
+    async with (
+        deployed("standalone", directory) as (servers, bootstrap),
+        connect(servers) as db,
+        client_process("KafkaJs", bootstrap) as call,
+    ):
+        await db.create_topic("KafkaJs", 2)
+        yield db, lambda step: call("run", step, None)
+
+
+@pytest.mark.long
+@needs_tools
+@pytest.mark.parametrize(
+    ("step", "second", "stored"),
+    [
+        ("sendAfterRefusal", "ok", [b"b", b"c", b"d"]),
+        ("sendAfterAbort", "OUT_OF_ORDER_SEQUENCE_NUMBER", [b"c"]),
+    ],
+)
+async def test_kafkajs_loses_no_acknowledged_record(step, second, stored, tmp_path):
+    async with kafkajs(tmp_path) as (db, run):
+        assert await run(step) == ["INVALID_RECORD", second, "ok"]
+        assert [event.payload async for event in db.replay("KafkaJs")] == stored
+
+
+@pytest.mark.long
+@needs_tools
+async def test_kafkajs_resets_a_group_to_the_earliest_offset(tmp_path):
+    async with kafkajs(tmp_path) as (db, run):
+        await db.publish("KafkaJs", b"unread")
+        assert await run("reset") == ["0", "0"]

@@ -44,6 +44,8 @@ class HoldItems(m.Call[m.Done], frozen=True, array_like=True, tag=273):
     epoch: Annotated[int, Meta(ge=0, lt=2**15)]
     items: Annotated[list[Item], Meta(min_length=1)]
     numbering: Numbering | None
+    #: The digest of the numbered records; see `Sequenced`.
+    digest: Annotated[int, Meta(ge=0)] | None = None
 
 
 class Unstable(Message, frozen=True, array_like=True, tag=275):

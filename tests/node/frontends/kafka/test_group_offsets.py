@@ -7,7 +7,7 @@ from chronosdb.client import Conflict, Event
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.node.partition.support import HOW, NODE, SHORT, days, first_offset, restart
 from tests.support.in_process import topic_broker
-from tests.support.kafka import LISTEN, kafka_broker, kafka_cluster
+from tests.support.kafka import LISTEN, kafka_broker, kafka_cluster, record
 from tests.support.kafka_member import Member, coordinator, stable_pair
 from tests.support.waiting import until
 
@@ -44,6 +44,17 @@ async def test_retention_waits_for_the_offset_and_keeps_it(clock):
         assert 32 < first_offset(node) <= 50  # The segment with the commit is gone.
         await restart(node, client, "views deleted")
         assert await (await Member.connect(node)).committed() == (50, "kept")
+
+
+@pytest.mark.parametrize("first", [0, 2])
+async def test_a_reset_to_the_earliest_offset_commits_the_first_retained_one(raw, first):
+    await raw.produce(*[record()] * 5)
+    await Member(raw).commit(4)
+    await raw.request(
+        "delete_records", 2, topics=[{"name": "t", "partitions": [{"offset": first}]}]
+    )
+    assert await Member(raw).commit(-2) is ErrorCode.none
+    assert await Member(raw).committed() == (first, "")
 
 
 async def test_invalid_commits_are_refused(raw):

@@ -178,9 +178,9 @@ class KafkaTransactions:
             for place, rows in places.items():
                 routed.setdefault(place, set()).update(cancels[row] for row in rows)
         items = [_item(_log(info, place), effects, rows) for place, rows in routed.items()]
-        producer_id, epoch, sequence, may_start = sequenced
+        producer_id, epoch, sequence, may_start, digest = sequenced
         numbering = k.Numbering(_log(info, index), sequence, effects.batch.count, may_start)
-        await self._send(key, Identity(producer_id, epoch), items, numbering)
+        await self._send(key, Identity(producer_id, epoch), items, numbering, digest)
 
     async def hold_offsets(
         self,
@@ -231,12 +231,17 @@ class KafkaTransactions:
         return self._env.random.getrandbits(63)
 
     async def _send(
-        self, key: bytes, identity: Identity, items: list[k.Item], numbering: k.Numbering | None
+        self,
+        key: bytes,
+        identity: Identity,
+        items: list[k.Item],
+        numbering: k.Numbering | None,
+        digest: int | None = None,
     ) -> None:
         _check_size(items, MAX_TRANSACTION_BYTES)
         topic = await self._broker.kafka_transaction_topic()
         index = partition_for(None, key, topic.partitions)
-        request = k.HoldItems(topic.name, index, key, *identity, items, numbering)
+        request = k.HoldItems(topic.name, index, key, *identity, items, numbering, digest)
         await self._broker.router.call(request)
 
     async def _abort_overdue(self, leader: Partition) -> None:
@@ -299,7 +304,9 @@ async def _hold(leader: Partition, request: k.HoldItems) -> m.Done:
         # Sequence numbers are per partition, and stored results are per producer id.
         digest = blake2b(m.encode((request.producer_id, numbering.target)), digest_size=8).digest()
         stream = int.from_bytes(digest) >> 1
-        sequenced = Sequenced(stream, request.epoch, numbering.sequence, numbering.may_start)
+        sequenced = Sequenced(
+            stream, request.epoch, numbering.sequence, numbering.may_start, request.digest
+        )
         batch = sequenced, numbering.records
     await _write(
         leader,

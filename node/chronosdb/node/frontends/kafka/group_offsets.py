@@ -19,6 +19,8 @@ from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
 
 _CONCURRENT_TOPICS: Final = 16
 _INDEXES: Final = range(MAX_PARTITIONS_PER_TOPIC)
+#: KafkaJS commits this to reset a group. An offset of 0 is stored as the first retained one.
+_EARLIEST: Final = -2
 
 T = TypeVar("T")
 #: Takes a topic, a group, the caller and offsets by partition; returns the partitions that exist.
@@ -52,7 +54,8 @@ async def _commit(
         if len(metadata) > OFFSET_METADATA_CHARS_MAX:
             codes[index] = ErrorCode.offset_metadata_too_large
         elif index in _INDEXES and is_name(topic.name):
-            offsets[index] = Offset(max(-1, one.committed_offset), metadata)
+            position = 0 if one.committed_offset == _EARLIEST else max(-1, one.committed_offset)
+            offsets[index] = Offset(position, metadata)
     if offsets:
         try:
             stored = await store(topic.name, group_name(group_id), caller, offsets)

@@ -118,7 +118,7 @@ class _Production:
         self._room -= max(0, len(events) - len(records))
         session = self._call.session
         verbs = bytes(decoder.verbs)
-        sequenced = self._sequenced(topic, index, header)
+        sequenced = self._sequenced(topic, index, header, decoder)
         has_ids = decoder.has_ids
         created_ms = header.base_timestamp
         if not header.is_transactional:
@@ -151,7 +151,9 @@ class _Production:
         self._room += MAX_FRAME_BYTES - len(records)
         return header, records
 
-    def _sequenced(self, topic: str, index: int, header: BatchHeader) -> Sequenced | None:
+    def _sequenced(
+        self, topic: str, index: int, header: BatchHeader, decoder: RecordDecoder
+    ) -> Sequenced | None:
         """Describe a batch of an idempotent producer.
 
         A partition accepts any sequence number from a producer that it does not know. That must not
@@ -164,7 +166,9 @@ class _Production:
         if len(unstored) >= _UNSTORED_MAX:
             del unstored[next(iter(unstored))]
         first = unstored.setdefault(_stream_of(topic, index, header), sequence)
-        return Sequenced(header.producer_id, header.producer_epoch, sequence, sequence <= first)
+        return Sequenced(
+            header.producer_id, header.producer_epoch, sequence, sequence <= first, decoder.digest()
+        )
 
     async def _wait(
         self,

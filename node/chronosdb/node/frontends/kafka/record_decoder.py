@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator
+from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -140,6 +142,9 @@ class RecordDecoder:
         self._keys: list[bytes] = []
         self._metas: list[bytes] = []
         self._values: list[bytes] = []
+        self._data = b""
+        #: For each record in `_data`, where its key starts and where its headers end.
+        self._bounds: list[int] = []
         self._flags = bytearray([RELATIVE]) * header.records
         #: Header names that are neither misspelled nor reserved.
         self._plain_names = set(INTERPRETED)
@@ -151,9 +156,10 @@ class RecordDecoder:
     def steps(self, data: bytes) -> Iterator[None]:
         """Decode the records, pausing between steps. Raises KafkaError."""
         pause_at = _STEP_BYTES
+        self._data = data
         size, before, after, meta_before, meta_after = _Template()
         try:
-            for index, (timestamp, key, value, headers, end) in enumerate(
+            for index, (timestamp, key, value, headers, key_at, end) in enumerate(
                 _split(data, self._header)
             ):
                 if (
@@ -185,6 +191,7 @@ class RecordDecoder:
                 self._dues.append(due_ms)
                 self._keys.append(key or b"")
                 self._values.append(value or b"")
+                self._bounds += key_at, end
                 if end > pause_at:
                     pause_at = end + _STEP_BYTES
                     yield
@@ -205,6 +212,17 @@ class RecordDecoder:
             payloads=self._values,
             flags=self._flags,
         )
+
+    def digest(self) -> int:
+        """Return 63 bits that identify the records' keys, values and headers. The log stores them.
+
+        Timestamps are left out, because KafkaJS renews them for a retry. Two different CRCs are much
+        faster than hashing the records. They are hashed because they could reveal an erased value.
+        """
+        spans = zip(self._bounds[::2], self._bounds[1::2], strict=True)
+        content = b"".join([self._data[start:end] for start, end in spans])
+        checksums = crc32c(content).to_bytes(4) + zlib.crc32(content).to_bytes(4)
+        return int.from_bytes(blake2b(checksums, digest_size=8).digest()) >> 1
 
     def _add_optional(
         self,
@@ -251,8 +269,8 @@ class RecordDecoder:
 
 def _split(
     data: bytes, header: BatchHeader
-) -> Iterator[tuple[int, bytes | None, bytes | None, bytes, int]]:
-    """Yield each record's timestamp, key, value, encoded headers and end.
+) -> Iterator[tuple[int, bytes | None, bytes | None, bytes, int, int]]:
+    """Yield each record's timestamp, key, value and encoded headers, its key's start, and its end.
 
     Varints of their usual width are read inline: a call for each would double the cost.
     """
@@ -272,17 +290,17 @@ def _split(
             delta, at = read_uvarint(data, at - 1)
         timestamp = base + ((delta >> 1) ^ -(delta & 1))
         # The offset delta is skipped, because offsets are assigned on firing.
-        at = (
+        key_at = (
             at + 1
             if data[at] < 0x80
             else at + 2
             if data[at + 1] < 0x80
             else read_uvarint(data, at)[1]
         )
-        key_size = data[at]
-        start = at + 1
+        key_size = data[key_at]
+        start = key_at + 1
         if key_size >= 0x80:
-            key_size, start = read_uvarint(data, at)
+            key_size, start = read_uvarint(data, key_at)
         at = start + key_size // 2
         key = None if key_size == 1 else data[start:at]
         low, high = data[at], data[at + 1]
@@ -299,7 +317,7 @@ def _split(
             raise KafkaError(ErrorCode.invalid_timestamp, f"timestamp {timestamp} is out of range")
         if end - at > MAX_META_BYTES:
             _check_size("list of headers", end - at, MAX_META_BYTES)
-        yield timestamp, key, value, data[at:end], end
+        yield timestamp, key, value, data[at:end], key_at, end
     if end != len(data):
         raise KafkaError(ErrorCode.invalid_record, "the batch's length and count do not match")
 

@@ -1,7 +1,11 @@
 """The proposal behind Kafka's Produce.
 
-An idempotent producer numbers its records. Two results are stored with each of its batches, so its
-state survives restarts and failovers: one recognizes a retry, and one holds the next number.
+An idempotent producer numbers its records. Three results are stored with each of its batches, so its
+state survives restarts and failovers: the batch's own, a digest of its records, and the next number.
+
+The numbers alone do not identify a batch. If one partition refuses a request, KafkaJS takes back the
+numbers of all its partitions, and uses them for other records. Such a batch is stored too. Its only
+result has the digest in its id, so a retry of either batch is a duplicate.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
 from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW, RELATIVE
@@ -30,6 +35,8 @@ _SEQUENCES: Final = 2**31
 #: These result ids differ in length from each other and from the 16-byte ids of native requests.
 _PRODUCER_RESULT_ID: Final = struct.Struct(">q")
 _BATCH_RESULT_ID: Final = struct.Struct(">qhii")
+#: Precedes a batch's result id, in the id of its digest.
+_DIGEST_PREFIX: Final = b"records "
 #: The stored result of a batch whose records did not all become new events.
 _SCATTERED: Final = 2**63 - 1
 #: The most that an outbox entry takes for its target's name and its batch's header.
@@ -52,6 +59,8 @@ class Sequenced(NamedTuple):
     sequence: int
     #: Whether a producer that the partition does not know, or has forgotten, may start here.
     may_start: bool
+    #: 63 bits that identify the keys, values and headers. None if an older node received the batch.
+    digest: int | None = None
 
     def within(self, partition: int) -> Sequenced:
         """Return this place under an id that only one partition uses for the producer.
@@ -63,36 +72,66 @@ class Sequenced(NamedTuple):
         return self._replace(producer_id=int.from_bytes(digest) >> 1)
 
 
-def earlier_result(staging: Staging, sequenced: Sequenced, count: int) -> int | None:
-    """Return the result of a batch that is already stored, or None if it is the next one.
+class NumberedBatch:
+    """A producer's batch of `count` records, compared with those that the partition has stored.
 
     Raises:
-        OutOfSequence, StaleProducer: the batch is neither.
+        OutOfSequence, StaleProducer: its numbers are neither the next ones nor a stored batch's.
     """
-    producer_id, epoch, sequence, may_start = sequenced
-    expected = sequence if may_start else 0
-    if (state := staging.stored_result(_PRODUCER_RESULT_ID.pack(producer_id))) is not None:
-        if state // _SEQUENCES > epoch:
-            raise StaleProducer(f"epoch {epoch} of producer {producer_id} has ended")
-        expected = state % _SEQUENCES if state // _SEQUENCES == epoch else 0
-    if sequence == expected:
-        return None
-    # A stored result for a later sequence number dates from before the numbers wrapped around.
-    is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
-    result_id = _BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count)
-    if not is_earlier or (result := staging.stored_result(result_id)) is None:
-        raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
-    return result
+
+    def __init__(self, staging: Staging, sequenced: Sequenced, count: int) -> None:
+        producer_id, epoch, sequence, _, digest = sequenced
+        self._staging = staging
+        self._digest = digest
+        self._following = epoch * _SEQUENCES + (sequence + count) % _SEQUENCES
+        self._state_id = _PRODUCER_RESULT_ID.pack(producer_id)
+        self._result_id = _BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count)
+        self._digest_id = _DIGEST_PREFIX + self._result_id
+        self._reuse_id = self._digest_id + (digest or 0).to_bytes(8)
+        self._reuses_numbers = False
+        #: The result of the batch's first attempt, or None if this is no retry.
+        self.earlier_result = self._find(sequenced)
+
+    def store_results(self, result: int) -> list[Draft]:
+        """Stage the stored results of a batch that is no retry."""
+        store = self._staging.store_result
+        if self._reuses_numbers:
+            return [store(self._reuse_id, result)]
+        drafts = [store(self._result_id, result), store(self._state_id, self._following)]
+        if self._digest is not None and self._staging.feature_level() >= FeatureLevel.V7:
+            drafts.append(store(self._digest_id, self._digest))
+        return drafts
+
+    def _find(self, sequenced: Sequenced) -> int | None:
+        stored = self._staging.stored_result
+        sequence = sequenced.sequence
+        state = stored(self._state_id)
+        expected = _next_sequence(sequenced, state)
+        if sequence == expected and state is not None:
+            return None
+        # This result outlives those of the first batch with these numbers.
+        if (result := stored(self._reuse_id)) is not None:
+            return result
+        if sequence == expected:
+            return None
+        # A stored result for a later sequence number dates from before the numbers wrapped around.
+        is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
+        if not is_earlier or (result := stored(self._result_id)) is None:
+            raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
+        self._reuses_numbers = stored(self._digest_id) not in {None, self._digest}
+        return None if self._reuses_numbers else result
 
 
-def store_results(staging: Staging, sequenced: Sequenced, count: int, result: int) -> list[Draft]:
-    """Stage the stored results of a producer's next batch."""
-    producer_id, epoch, sequence, _ = sequenced
-    following = epoch * _SEQUENCES + (sequence + count) % _SEQUENCES
-    return [
-        staging.store_result(_BATCH_RESULT_ID.pack(producer_id, epoch, sequence, count), result),
-        staging.store_result(_PRODUCER_RESULT_ID.pack(producer_id), following),
-    ]
+def _next_sequence(sequenced: Sequenced, state: int | None) -> int:
+    """Return the number that follows a producer's stored state. Raises StaleProducer."""
+    if state is None:
+        return sequenced.sequence if sequenced.may_start else 0
+    epoch, following = divmod(state, _SEQUENCES)
+    if epoch > sequenced.epoch:
+        raise StaleProducer(
+            f"epoch {sequenced.epoch} of producer {sequenced.producer_id} has ended"
+        )
+    return following if epoch == sequenced.epoch else 0
 
 
 class ProducedBatch(EventBatch):
@@ -159,13 +198,14 @@ class ProduceProposal(PublishProposal):
     def _stage_once(self, staging: Staging, sequenced: Sequenced) -> list[Draft]:
         """Stage an idempotent producer's batch, or repeat its result if it is stored already."""
         count = self._count
-        if (first := earlier_result(staging, sequenced, count)) is not None:
+        batch = NumberedBatch(staging, sequenced, count)
+        if (first := batch.earlier_result) is not None:
             self._placement = Placement(first, () if first == _SCATTERED else None)
             return []
         first = staging.next_offset
         parts = self._stage(staging)
         result = first if staging.next_offset == first + count else _SCATTERED
-        return [*parts, *store_results(staging, sequenced, count, result)]
+        return [*parts, *batch.store_results(result)]
 
     def _stage(self, staging: Staging) -> list[Draft]:
         if self._forwarded is None:

@@ -15,6 +15,7 @@ from chronosdb.node.partition.stored.relay_records import KafkaEntry
 from chronosdb.node.partition.views.outbox import size_in_memory
 from chronosdb.node.partition.writing import produce
 from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import Conflict, InvalidArgument, Overloaded
 
@@ -85,16 +86,24 @@ def hold(
     if _checked(staging, key, identity).status is not Status.OPEN:
         raise Refusal.INVALID_TXN_STATE.error("the producer has no open transaction")
     try:
-        if batch is not None and produce.earlier_result(staging, *batch) is not None:
-            return None
+        numbered = None if batch is None else produce.NumberedBatch(staging, *batch)
     except Conflict as error:
         raise Refusal.OUT_OF_ORDER_SEQUENCE_NUMBER.error(error.message) from None
+    last_abort = _last_abort(staging, identity)
+    if numbered is not None and numbered.earlier_result is not None:
+        # KafkaJS may repeat a batch that an abort has dropped. Storing it would be wrong too, because
+        # it cannot be told from a delayed request of the aborted transaction.
+        if numbered.earlier_result < last_abort:
+            raise Refusal.OUT_OF_ORDER_SEQUENCE_NUMBER.error(
+                "the batch repeats one from before an abort: create a new producer"
+            )
+        return None
     _check_capacity(staging, key, entries)
     staging.has_effects = True
     draft = producer_records.hold(key, entries, staging.now_ms, staging.epoch)
-    if batch is None:
+    if numbered is None:
         return draft
-    return records.atomic([draft, *produce.store_results(staging, *batch, result=0)])
+    return records.atomic([draft, *numbered.store_results(last_abort)])
 
 
 def end(staging: Staging, key: bytes, identity: Identity, *, commit: bool) -> Draft | None:
@@ -105,7 +114,11 @@ def end(staging: Staging, key: bytes, identity: Identity, *, commit: bool) -> Dr
         return None
     if producer.status is not Status.OPEN:
         raise Refusal.INVALID_TXN_STATE.error("the producer has no open transaction")
-    return _stage(staging, {key: replace(producer, status=status, since_ms=staging.now_ms)})
+    draft = _stage(staging, {key: replace(producer, status=status, since_ms=staging.now_ms)})
+    if commit or staging.feature_level() < FeatureLevel.V7:
+        return draft
+    abort = max(staging.now_ms, _last_abort(staging, identity) + 1)
+    return records.atomic([draft, staging.store_result(_abort_result_id(identity), abort)])
 
 
 def is_overdue(producer: Producer, now_ms: int) -> bool:
@@ -121,6 +134,15 @@ def time_out(staging: Staging, key: bytes, spare_id: int) -> Draft | None:
     identity = _successor(old.identity, spare_id)
     new = Producer(identity, old.identity, old.timeout_ms, Status.NONE, staging.now_ms)
     return _stage(staging, {key: new})
+
+
+def _abort_result_id(identity: Identity) -> bytes:
+    return b"last abort " + identity.producer_id.to_bytes(8)
+
+
+def _last_abort(staging: Staging, identity: Identity) -> int:
+    """Return a number that each abort of a producer raises, or 0 if the dedup window has none."""
+    return staging.stored_result(_abort_result_id(identity)) or 0
 
 
 def _checked(staging: Staging, key: bytes, identity: Identity) -> Producer:
