@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Final
 
 import anyio
+from anyio.lowlevel import current_token
 
 from chronosdb.client.client import Client
 from chronosdb.client.network.addresses import parse_addresses
@@ -72,7 +73,7 @@ async def connect(
         ChronosError: at the end of the block, if buffered events failed and nothing noticed.
     """
     seams = seams or Seams()
-    retry = Retry(check_timeout(timeout), Backoff(), seams.unit)
+    retry = Retry(check_timeout(timeout), Backoff(), seams.unit, current_token().native_token)
     hello = m.Hello(
         PROTOCOL_VERSION,
         check_text("client_name", client_name or CLIENT_NAME, MAX_CLIENT_NAME_CHARS),

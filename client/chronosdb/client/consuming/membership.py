@@ -136,6 +136,7 @@ class Membership:
             self._inbox.check()
             return
         if not self._confirmed(any):
+            self._cluster.retry.check_loop()
             errors = [
                 subscription.last_error
                 for subscription in self._subscriptions.values()

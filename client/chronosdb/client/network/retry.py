@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 import anyio
+from anyio.lowlevel import current_token
 
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.common.advice import STALL_ADVICE
@@ -25,6 +26,11 @@ _UNKNOWN: Final = (ConnectionLost, Timeout, NotLeader)
 #: A connection that lasts this long resets the backoff. A node that refuses the client would have
 #: dropped it sooner.
 _STABLE_S: Final = 1.0
+
+_WRONG_LOOP: Final = (
+    "the client was connected on another event loop, and works only there: connect on this loop, or"
+    " use chronosdb.client.sync; with pytest-asyncio, give the fixture and its tests one loop_scope"
+)
 
 #: Waits up to the given number of seconds after a failed attempt.
 Pause: TypeAlias = Callable[[ChronosError, float], Awaitable[None]]
@@ -42,6 +48,13 @@ class Retry:
     timeout_s: float
     backoff: Backoff
     unit: Callable[[], float]
+    #: The native token of the event loop that runs the client's tasks.
+    loop: object = None
+
+    def check_loop(self) -> None:
+        """After a timeout, raise a Timeout that names the cause if the event loop is the wrong one."""
+        if self.loop is not None and self.loop is not current_token().native_token:
+            raise self._timeout(_WRONG_LOOP)
 
     def delays_s(self) -> Iterator[float]:
         """Return an infinite sequence of backoff delays in seconds."""
@@ -73,10 +86,12 @@ class Retry:
                 if reported is None or isinstance(last, _UNKNOWN):
                     reported = last
                 await pause(last, delay_s)
+        self.check_loop()
         cause = STALL_ADVICE if last is None else f"the attempt before had failed: {last.message}"
-        raise reported or Timeout(
-            f"no answer within {self.timeout_s:g} s; the outcome is unknown; {cause}"
-        )
+        raise reported or self._timeout(cause)
+
+    def _timeout(self, cause: str) -> Timeout:
+        return Timeout(f"no answer within {self.timeout_s:g} s; the outcome is unknown; {cause}")
 
 
 class Redial:
