@@ -92,7 +92,7 @@ class Group:
 
     @property
     def has_workers(self):
-        return not self.kinds & {"batches", "loop", "fetch"}
+        return not self.kinds & {"batches", "blocking", "loop", "fetch"}
 
     @property
     def controls_priorities(self):

@@ -174,6 +174,16 @@ def test_real_consumers_go_on_through_a_split_a_backup_and_a_kill(queue, machine
     check_real(Program(groups, steps, queue=queue, machines=machines), tmp_path)
 
 
+@pytest.mark.soak
+def test_blocking_loops_go_on_through_a_pause_a_split_and_a_kill(tmp_path):
+    groups = [Group(mode, mode, (Consumer("blocking"),) * 2) for mode in ("shared", "keyed")]
+    steps = []
+    for n, fault in enumerate([("pause", 0, 1), ("split", 2), ("kill", 0, "", 1)]):
+        quick = [Job(f"k{i % 100}.{n}.{i}", f"k{i % 100}", 0.001) for i in range(600)]
+        steps += [*publish(quick), fault, ("wait", 3)]
+    check_real(Program(groups, steps), tmp_path)
+
+
 @needs_node
 @pytest.mark.soak
 def test_real_consumers_are_stopped_after_a_split(tmp_path):

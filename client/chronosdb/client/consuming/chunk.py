@@ -34,6 +34,7 @@ class Chunk:
         "__weakref__",
         "aborted",
         "account",
+        "acked",
         "alone_s",
         "attachment",
         "attempts",
@@ -76,12 +77,10 @@ class Chunk:
         self.attachment = attachment
         #: The credits that the events use. They stay with the node that delivered them.
         self.account = attachment.account
-        #: If starts are announced to the node: the object that does so, and the number that it
-        #: gives to this chunk's first event.
+        #: The object that announces starts to the node, if any, and its number for the first event.
         self.starts = attachment.starts
         self.number = 0 if self.starts is None else self.starts.received
-        #: Set once the leases have moved to another node or connection. Only the events that had
-        #: started keep theirs.
+        #: Set once the started events' leases have moved to another node or connection. Others end.
         self.has_moved = False
         #: Set before the event loop gives up the reserved events, which other threads may be starting.
         self.is_recalled = False
@@ -122,6 +121,8 @@ class Chunk:
         self.pinned: set[int] = set()
         #: The events whose leases are renewed up to `max_runtime`. Other threads may add to it.
         self.running: set[int] = set()
+        #: The events that other threads have acked. The event loop may not have settled them yet.
+        self.acked: set[int] = set()
         #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
         #: block must not ack them.
         self.aborted: frozenset[int] = frozenset()
@@ -214,7 +215,7 @@ class Chunk:
 
     def is_leased(self, index: int) -> bool:
         """Tell whether an event is unsettled, and its lease is not known to have ended."""
-        return self.marks[index] == OPEN and self.attachment.is_live
+        return self.marks[index] == OPEN and self.attachment.is_live and index not in self.acked
 
     def has_expired(self, index: int, now_s: float) -> bool:
         """Tell whether an event is past its expiry time at the event loop time `now_s`."""
@@ -239,6 +240,16 @@ class Chunk:
         if self.attachment.cooperative:
             for attempt, runs in self.leases(indices).items():
                 self.attachment.release(self.source, runs, attempt, cause)
+
+
+class Choice(msgspec.Struct, frozen=True):
+    """A buffered event that another thread starts at `now_s`."""
+
+    #: The chunk's index in the buffer.
+    place: int
+    chunk: Chunk
+    index: int
+    now_s: float
 
 
 class Slice(msgspec.Struct, frozen=True):

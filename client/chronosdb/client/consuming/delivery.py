@@ -120,7 +120,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     @property
     def settled(self) -> bool:
         """Whether this delivery was acked, nacked, released or dead-lettered."""
-        return self._chunk.marks[self._index] == SETTLED
+        return self._chunk.marks[self._index] == SETTLED or self._index in self._chunk.acked
 
     @property
     def stop_requested(self) -> bool:
@@ -213,6 +213,14 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         process dies first, the event is delivered again.
         """
         self._settler.ack_soon(self._slice)
+
+    def _is_cut_short(self) -> bool:
+        """Tell whether the work was stopped or has failed, so that `ack_nowait` would not ack."""
+        return self._index in self._chunk.aborted
+
+    def _note_acked(self) -> None:
+        """Count the event as acked, because another thread has queued its `ack_nowait`."""
+        self._chunk.acked.add(self._index)
 
     def release(self) -> None:
         """Return the event to the group for immediate redelivery, without counting a failure."""

@@ -13,7 +13,7 @@ import anyio
 
 from chronosdb.client.consuming.activity import ActivityTracker
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
+from chronosdb.client.consuming.chunk import OPEN, Choice, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock, Offers
 from chronosdb.client.consuming.leases import Leases
@@ -168,7 +168,7 @@ class Inbox:
         if not self._chunks or (starts := (chunk := self._chunks[0]).starts) is None:
             return False
         number = chunk.number + chunk.handed
-        if number < starts.announced and starts.now_s() < starts.connection.fresh_until_s:
+        if starts.allows(number, starts.now_s()):
             return False
         starts.prepare(number, max(limit, self._slots - self.credits.held))
         self.announcing.fire()
@@ -375,6 +375,42 @@ class Inbox:
             limit -= stop - start
         self._unserved = not taken
         return taken
+
+    def choose(self, previous: Choice | None, now_s: float) -> Choice | None:
+        """Return the buffered event after `previous`, if `take` would give it out without a claim.
+
+        This changes nothing, so that another thread can call it; see `sync.selector`.
+        """
+        place, index = (previous.place, previous.index + 1) if previous else (0, 0)
+        if previous and index == previous.chunk.end:
+            place += 1
+            index = 0
+        try:
+            chunk = self._chunks[place]
+            index = index or chunk.handed
+            if self.leases.buffer_expired(chunk, now_s) or chunk.has_expired(index, now_s):
+                return None
+        except LookupError:  # The buffer ends here, or the event loop is changing it.
+            return None
+        if self.closed or chunk.needs or self._isolated is not None:
+            return None
+        if chunk.starts is not None and not chunk.starts.allows(chunk.number + index, now_s):
+            return None
+        if chunk.attachment.suspends.has_occurred_since(chunk.uncounted_s):
+            return None
+        return Choice(place, chunk, index, now_s)
+
+    def take_chosen(self, choice: Choice) -> None:
+        """Remove the first buffered event, which another thread has started."""
+        chunk = choice.chunk
+        assert chunk is self._chunks[0]
+        assert choice.index == chunk.handed
+        self.activity.record()
+        self._unserved = False
+        if chunk.starts is not None:
+            chunk.starts.started = chunk.number + choice.index + 1
+            chunk.attachment.started_s = choice.now_s
+        self._hand_out(chunk, choice.index + 1, choice.now_s)
 
     def settle(self, slices: Sequence[Slice]) -> None:
         """Mark events as acked or nacked, freeing their flow-control credits. Idempotent."""

@@ -14,7 +14,7 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
+from chronosdb.client.consuming.chunk import OPEN, Choice, Chunk, Slice
 from chronosdb.client.consuming.claims import claim, start_unclaimed
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
@@ -42,6 +42,9 @@ _NACK_PAUSE_S: Final = 0.2
 #: If the application never awaits, we sleep for `_PAUSE_S` this often, so that its acks are sent.
 _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
+#: For how long after a `receive` other threads may take events themselves. After a longer job, the
+#: event loop must first read what has arrived meanwhile, such as a pause.
+_CHOOSE_S: Final = 0.02
 #: How long a claim may outlast the timeout of `receive`. Without this, a short timeout would cancel
 #: every claim.
 _CLAIM_GRACE_S: Final = 1.0
@@ -72,6 +75,7 @@ class Subscription:
         self._now = loop_clock()
         #: When the event loop last ran other tasks during a receive.
         self._yielded_s = 0.0
+        self._choose_until_s = -math.inf
 
     def __aiter__(self) -> Self:
         return self
@@ -88,8 +92,8 @@ class Subscription:
 
     async def receive(self, timeout: Duration | None = None) -> Delivery | None:  # noqa: ASYNC109
         """Return the next delivery, or None after `timeout` seconds or once `closed` is true."""
-        wait_s = math.inf if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
-        taken = await self.next_slices(1, anyio.current_time() + wait_s)
+        taken = await self.next_slices(1, anyio.current_time() + check_wait(timeout))
+        self._choose_until_s = self._now() + _CHOOSE_S
         return Delivery(taken[0].chunk, taken[0].start, self) if taken else None
 
     async def poll(
@@ -201,6 +205,17 @@ class Subscription:
         """Remove and return up to `limit` buffered deliveries."""
         return self._take(limit, anyio.current_time())
 
+    def _choose(self, previous: Choice | None) -> Choice | None:
+        """Return the next event that another thread may start at once; see `Inbox.choose`."""
+        now_s = self._now()
+        if now_s >= self._choose_until_s or self.interruptions.held:
+            return None
+        return self._inbox.choose(previous, now_s)
+
+    def _take_chosen(self, choice: Choice) -> None:
+        self._inbox.take_chosen(choice)
+        self._membership.return_credits()
+
     def _take(self, limit: int, now_s: float, *, reserves: bool = False) -> list[Slice]:
         taken = self._inbox.take(limit, now_s, reserves=reserves)
         # If the buffer is now empty, send deferred grants. Otherwise an application that settles
@@ -279,7 +294,7 @@ class Subscription:
 
     def ack_soon(self, event: Slice) -> None:
         """Acknowledge one event in the background; see `Delivery.ack_nowait`."""
-        if event.start in event.chunk.aborted:
+        if event.start in event.chunk.aborted and event.start not in event.chunk.acked:
             self._abort(event)
             return
         position = event.chunk.positions[event.start]
@@ -505,6 +520,11 @@ class _Batches:
         if not (taken := await self._subscription.next_slices(self._max_events)):
             raise StopAsyncIteration
         return DeliveryBatch(self._subscription, taken)
+
+
+def check_wait(timeout: Duration | None) -> float:
+    """Validate the timeout of `receive` and return it in seconds, or raise InvalidArgument."""
+    return math.inf if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
 
 
 def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:

@@ -15,6 +15,7 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
+from chronosdb.client.publishing.capacity import Capacity
 from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
@@ -38,7 +39,8 @@ class Sent:
 
     def __init__(self, event: Event) -> None:
         self.event = event
-        self._done = anyio.Event()
+        #: Created by the first task that waits, because another thread may create the handle.
+        self._done: anyio.Event | None = None
         self._outcome: Outcome | None = None
         #: Tells the publisher that the application has seen this event's error.
         self._on_seen: Callable[[], None] | None = None
@@ -52,10 +54,16 @@ class Sent:
         """Store the result or error of this event's publish, and wake the tasks waiting for it."""
         self._outcome = outcome
         self._on_seen = on_seen
-        self._done.set()
+        if self._done is not None:
+            self._done.set()
 
     async def settled(self) -> None:
         """Wait until the publish has succeeded or failed, without raising its error."""
+        if self.done:
+            await anyio.lowlevel.checkpoint()
+            return
+        if self._done is None:
+            self._done = anyio.Event()
         await self._done.wait()
 
     async def result(self) -> PublishResult:
@@ -111,7 +119,7 @@ class BufferedPublisher:
         self._tasks = tasks
         self._linger = linger
         self._max_batch = max_batch
-        self._capacity = anyio.Semaphore(max_buffered)
+        self._capacity = Capacity(max_buffered)
         self._queues: defaultdict[int, _Queue] = defaultdict(_Queue)
         #: Events without a result, oldest first.
         self._unsettled: dict[Sent, None] = {}
@@ -139,8 +147,34 @@ class BufferedPublisher:
             TypeError, InvalidArgument: as `Client.publish`.
             ConnectionLost: the publisher is closed.
         """
-        event = new_event(
+        sent = self._prepare(
             payload_of(payload, json),
+            message_id=message_id,
+            key=key,
+            meta=meta,
+            at=at,
+            after=after,
+            expires_at=expires_at,
+            expires_after=expires_after,
+        )
+        await self._add(sent)
+        return sent
+
+    def _prepare(
+        self,
+        payload: bytes,
+        *,
+        message_id: MessageId | None,
+        key: Key | None,
+        meta: Meta | None,
+        at: Time | None,
+        after: Duration | None,
+        expires_at: Time | None,
+        expires_after: Duration | None,
+    ) -> Sent:
+        """Check the arguments of `send`, and run the publish hooks. Thread-safe."""
+        event = new_event(
+            payload,
             # Assign the id now, so that retrying parts of a batch cannot store an event twice.
             message_id=self._ids.take(1)[0] if message_id is None else message_id,
             key=key,
@@ -151,14 +185,29 @@ class BufferedPublisher:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
-        event = deferred(self._topic, event)
-        await self._capacity.acquire()
-        if self._closed:
-            self._capacity.release()
-            raise client_closed("publisher")
-        return self._enqueue(Sent(event))
+        return Sent(deferred(self._topic, event))
 
-    def _enqueue(self, sent: Sent) -> Sent:
+    async def _add(self, sent: Sent) -> None:
+        """Wait until the buffer has room, and add an event."""
+        await self._capacity.acquire(sent)
+        if self._closed:
+            self._capacity.release(sent)
+            raise client_closed("publisher")
+        self._enqueue(sent)
+
+    def _reserve(self, sent: Sent) -> bool:
+        """Try to reserve room for an event, which `_enqueue` must then add. Thread-safe."""
+        return not self._closed and self._capacity.try_acquire(sent)
+
+    def _abandon(self, sent: Sent) -> None:
+        """Free the room of an event whose thread was interrupted, unless it was added."""
+        if sent not in self._unsettled:
+            self._capacity.release(sent)
+
+    def _enqueue(self, sent: Sent) -> None:
+        if self._closed:  # Since another thread reserved the room.
+            self._settle(sent, client_closed("publisher"))
+            return
         queue = self._queues[self._partition(sent.event)]
         queue.waiting.append(sent)
         self._unsettled[sent] = None
@@ -167,7 +216,6 @@ class BufferedPublisher:
             self._tasks.start_soon(self._send_soon, queue)
         if len(queue.waiting) >= self._max_batch:
             queue.full.set()
-        return sent
 
     async def flush(self) -> None:
         """Send all buffered events, and wait until each has succeeded or failed.
@@ -243,8 +291,8 @@ class BufferedPublisher:
             sent.settle(outcome, self._failures.add(sent, sent.event.message_id, outcome))
         else:
             sent.settle(outcome)
-        self._capacity.release()
-        del self._unsettled[sent]
+        self._capacity.release(sent)
+        self._unsettled.pop(sent, None)
 
 
 async def _settled(handles: list[Sent]) -> None:

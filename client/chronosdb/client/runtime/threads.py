@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from queue import SimpleQueue
+from selectors import BaseSelector
 from typing import Any, Final, Generic, TypeVar, cast
 
 from anyio.lowlevel import current_token
@@ -85,12 +86,19 @@ def forget_async_library() -> None:
         sniffio.current_async_library_cvar.set(None)
 
 
-def run_event_loop(main: Coroutine[Any, Any, None]) -> None:
+def call_as_asyncio(callback: Callable[[], object]) -> None:
+    """Run an event loop's callback that uses anyio. sniffio recognizes asyncio only inside a task."""
+    if sniffio := sys.modules.get("sniffio"):
+        sniffio.current_async_library_cvar.set("asyncio")
+    callback()
+
+
+def run_event_loop(main: Coroutine[Any, Any, None], selector: BaseSelector | None = None) -> None:
     """Run `main` on a private asyncio loop, in a thread that serves no other purpose."""
     if sniffio := sys.modules.get("sniffio"):
         # Tasks inherit their callers' context variables, which may name another async library.
         sniffio.thread_local.name = "asyncio"
-    with closing(asyncio.SelectorEventLoop()) as loop:
+    with closing(asyncio.SelectorEventLoop(selector)) as loop:
         try:
             loop.run_until_complete(main)
         finally:

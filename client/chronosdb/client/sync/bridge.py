@@ -17,7 +17,9 @@ import anyio
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.client.runtime.threads import has_greenlets
 from chronosdb.client.sync.portal import Call, Portal
+from chronosdb.client.sync.selector import SharedSelector
 
 T = TypeVar("T")
 
@@ -32,13 +34,41 @@ class Bridge:
     Operations raise ConnectionLost after the client is closed, and in a forked process.
     """
 
-    def __init__(self, portal: Portal) -> None:
+    def __init__(self, portal: Portal, selector: SharedSelector | None = None) -> None:
         self._portal = portal
+        #: None if the event loop is not the client's own, as in a worker.
+        self._selector = selector
 
     @property
     def can_wait(self) -> bool:
         """Whether the calling thread can run operations."""
         return self._portal.can_wait
+
+    @property
+    def can_defer(self) -> bool:
+        """Whether the calling thread may use `defer` and `decide` in place of `call`.
+
+        A greenlet may not, because the others run only while it waits.
+        """
+        return self._portal.can_wait and not has_greenlets()
+
+    def check(self) -> None:
+        """Raise the error that `call` would, if the calling thread cannot run operations."""
+        if not self._portal.can_wait:
+            raise self._portal.refusal()
+
+    def defer(self, callback: Callable[[], object]) -> None:
+        """Have the event loop run `callback`, which must not raise, before this thread's next call."""
+        if self._selector is None:
+            self._portal.defer(callback)
+        else:
+            self._selector.defer(callback)
+
+    def decide(
+        self, choose: Callable[[T | None], T | None], apply: Callable[[T], None]
+    ) -> T | None:
+        """Try to make a decision for the event loop; see `SharedSelector.decide`."""
+        return None if self._selector is None else self._selector.decide(choose, apply)
 
     def soon(self, callback: Callable[[], object]) -> None:
         """Schedule `callback` on the event loop without waiting. Safe in a signal handler."""

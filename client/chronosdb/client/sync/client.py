@@ -163,7 +163,6 @@ class SyncSent(SyncWrapper[Sent]):
 class SyncPublisher(SyncWrapper[BufferedPublisher]):
     """The blocking version of `BufferedPublisher`."""
 
-    _send = blocking(BufferedPublisher.send)
     flush = blocking(BufferedPublisher.flush)
 
     def send(
@@ -180,9 +179,11 @@ class SyncPublisher(SyncWrapper[BufferedPublisher]):
         expires_after: Duration | None = None,
     ) -> SyncSent:
         """Buffer an event and return a handle to its result; see `BufferedPublisher.send`."""
-        sent = self._send(
-            payload,
-            json=json,
+        bridge = self._bridge
+        publisher = self._wrapped
+        bridge.check()
+        sent = publisher._prepare(  # noqa: SLF001 - not public
+            payload_of(payload, json),
             message_id=message_id,
             key=key,
             meta=meta,
@@ -191,7 +192,16 @@ class SyncPublisher(SyncWrapper[BufferedPublisher]):
             expires_at=expires_at,
             expires_after=expires_after,
         )
-        return SyncSent(self._bridge, sent)
+        try:
+            if bridge.can_defer and publisher._reserve(sent):  # noqa: SLF001 - likewise
+                bridge.defer(partial(publisher._enqueue, sent))  # noqa: SLF001 - likewise
+                bridge.check()  # A client that closes just now may not flush this event.
+            else:
+                bridge.call(partial(publisher._add, sent))  # noqa: SLF001 - likewise
+        except BaseException:
+            bridge.defer(partial(publisher._abandon, sent))  # noqa: SLF001 - likewise
+            raise
+        return SyncSent(bridge, sent)
 
 
 class SyncClient(SyncWrapper[Client]):

@@ -11,9 +11,10 @@ from typing import TypeAlias
 import anyio
 
 from chronosdb.client.client import Client
-from chronosdb.client.runtime.threads import Promise, run_event_loop, start_daemon
+from chronosdb.client.runtime.threads import Promise, has_greenlets, run_event_loop, start_daemon
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import Portal, open_portal
+from chronosdb.client.sync.selector import SharedSelector
 
 Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
 
@@ -31,6 +32,7 @@ class ClientThread:
         self._connected: Promise[tuple[Portal, Client]] = Promise()
         self._ended: Promise[None] = Promise()
         self._portal: Portal | None = None
+        self._selector: SharedSelector | None = None
         self._stopping = False
         self._error: BaseException | None = None
         self._stop: anyio.Event
@@ -43,7 +45,7 @@ class ClientThread:
         except BaseException:
             self._request_stop()
             raise
-        bridge = Bridge(portal)
+        bridge = Bridge(portal, self._selector)
         weakref.finalize(bridge, self._request_stop).atexit = False
         return bridge, client
 
@@ -59,10 +61,15 @@ class ClientThread:
         if self._portal is not None:
             self._portal.soon(self._stop.set)
 
+    def _wake(self) -> None:
+        assert self._portal is not None
+        self._portal.soon(lambda: None)
+
     def _run(self) -> None:
         _running.add(self)
         try:
-            run_event_loop(self._serve())
+            self._selector = None if has_greenlets() else SharedSelector(self._wake)
+            run_event_loop(self._serve(), self._selector)
         except BaseException as error:  # noqa: BLE001 - raised in the waiting thread
             self._connected.fail(error)
             self._error = error

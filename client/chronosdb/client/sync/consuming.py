@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Self, overload
 
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.transaction import Transaction
@@ -135,7 +135,7 @@ class SyncDelivery:
 
     def ack_nowait(self) -> None:
         """Acknowledge the event without waiting for the node; see `Delivery.ack_nowait`."""
-        _on_loop(self._bridge, self._delivery.ack_nowait)
+        _ack_nowait(self._bridge, [self._delivery])
 
     def release(self) -> None:
         """Return the event to the group for immediate redelivery, without counting a failure."""
@@ -263,7 +263,12 @@ class SyncSubscription:
 
     def receive(self, timeout: Duration | None = None) -> SyncDelivery | None:
         """Return the next delivery, or None after `timeout` seconds or once `closed` is true."""
-        delivery = self._bridge.call(partial(self._subscription.receive, timeout))
+        events = self._subscription
+        if self._bridge.can_defer:
+            check_wait(timeout)
+            if choice := self._bridge.decide(events._choose, events._take_chosen):  # noqa: SLF001 - not public
+                return SyncDelivery(self._bridge, Delivery(choice.chunk, choice.index, events))
+        delivery = self._bridge.call(partial(events.receive, timeout))
         return None if delivery is None else SyncDelivery(self._bridge, delivery)
 
     def poll(
@@ -280,12 +285,7 @@ class SyncSubscription:
     def ack_nowait(self, events: Iterable[SyncDelivery]) -> None:
         """Acknowledge several events, for the cost of one `SyncDelivery.ack_nowait`."""
         deliveries = [event._delivery for event in events]  # noqa: SLF001 - not public
-
-        def ack() -> None:
-            for delivery in deliveries:
-                delivery.ack_nowait()
-
-        _on_loop(self._bridge, ack)
+        _ack_nowait(self._bridge, deliveries)
 
     def set_credits(self, credits: int) -> None:  # noqa: A002 - as in `Client.consume`
         """Change the limit of events in flight; see `Subscription.set_credits`."""
@@ -309,6 +309,19 @@ class SyncSubscription:
 
         while (batch := self._bridge.call(following)) is not None:
             yield SyncBatch(self._bridge, batch)
+
+
+def _ack_nowait(bridge: Bridge, deliveries: list[Delivery]) -> None:
+    def ack() -> None:
+        for delivery in deliveries:
+            delivery.ack_nowait()
+
+    if not bridge.can_defer or any(map(Delivery._is_cut_short, deliveries)):  # noqa: SLF001 - not public
+        _on_loop(bridge, ack)
+        return
+    bridge.defer(ack)
+    for delivery in deliveries:
+        delivery._note_acked()  # noqa: SLF001 - likewise
 
 
 def _on_loop(bridge: Bridge, function: Callable[[], None]) -> None:

@@ -22,7 +22,7 @@ from anyio.lowlevel import current_token
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.errors import client_closed, client_forked
 from chronosdb.client.runtime.seams import this_thread
-from chronosdb.client.runtime.threads import Promise, loop_scheduler
+from chronosdb.client.runtime.threads import Promise, call_as_asyncio, loop_scheduler
 
 T = TypeVar("T")
 
@@ -93,6 +93,11 @@ class Portal:
         if not self.forked:
             self._schedule(callback)
 
+    def defer(self, callback: Callable[[], object]) -> None:
+        """As `soon`, for a callback that uses anyio."""
+        on_asyncio = isinstance(self._loop, asyncio.AbstractEventLoop)
+        self.soon(partial(call_as_asyncio, callback) if on_asyncio else callback)
+
     def start(self, call: Call[Any]) -> None:
         """Start `call` in a new task, or raise ConnectionLost if the portal is unusable."""
         self._calls.add(call)  # Before the check, so that a concurrent `abort` cannot miss it.
@@ -101,11 +106,15 @@ class Portal:
             self._schedule(partial(copy_context().run, self._spawn, call))
             return
         self._calls.discard(call)
+        raise self.refusal()
+
+    def refusal(self) -> Exception:
+        """Return the error for a thread for which `can_wait` is false."""
         if self.forked:
-            raise client_forked()
+            return client_forked()
         if self._closed or sys.is_finalizing():
-            raise client_closed()
-        raise RuntimeError("a blocking client call on the client's own event loop would deadlock")
+            return client_closed()
+        return RuntimeError("a blocking client call on the client's own event loop would deadlock")
 
     async def close(self) -> None:
         """Cancel the ordinary calls, then end those in `finishers` gracefully, newest first.

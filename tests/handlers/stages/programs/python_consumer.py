@@ -1,9 +1,9 @@
-"""A worker or a consumer of batches. It runs with the client of a released version."""
+"""A worker, a blocking loop or a consumer of batches. It also runs with the client of a released version."""
 
 import asyncio
 import signal
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import jobs
 
@@ -25,7 +25,8 @@ async def work():
         await worker.run(db)
 
 
-def write_batches():
+@contextmanager
+def subscription():
     options = {"group": SETTINGS["group"], "mode": SETTINGS["mode"], **jobs.OPTIONS}
     with (
         sync.connect(SETTINGS["servers"]) as db,
@@ -33,6 +34,19 @@ def write_batches():
     ):
         signal.signal(signal.SIGTERM, lambda *_: events.close())
         jobs.log("ready", "-")
+        yield events
+
+
+def loop():
+    with subscription() as events:
+        for event in events:
+            event.keep_alive()
+            jobs.run(event.payload.decode())
+            event.ack_nowait()
+
+
+def write_batches():
+    with subscription() as events:
         for batch in events.batches():
             names = jobs.names_in(event.payload.decode() for event in batch)
             jobs.log("start", *names)
@@ -44,5 +58,7 @@ def write_batches():
 
 if SETTINGS["kind"] == "batches":
     write_batches()
+elif SETTINGS["kind"] == "blocking":
+    loop()
 else:
     asyncio.run(work())
