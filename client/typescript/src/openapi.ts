@@ -486,7 +486,10 @@ export interface components {
         TopicInfo: {
             /** @description The name. */
             name: string;
-            /** @description The number of partitions. */
+            /**
+             * Format: int64
+             * @description The number of partitions.
+             */
             partitions: number;
             /** @description Topic settings by name. Requests also take text such as "5m", "10GB" or "all". */
             settings: {
@@ -494,7 +497,10 @@ export interface components {
             };
             /** @description The address of each partition's leader; empty if standalone or leaderless. */
             leaders: string[];
-            /** @description When it was created, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When it was created, in epoch ms.
+             */
             created_ms: number;
         };
         /**
@@ -506,7 +512,10 @@ export interface components {
             type: string;
             /** @description The name of the HTTP status. */
             title: string;
-            /** @description The HTTP status. */
+            /**
+             * Format: int64
+             * @description The HTTP status.
+             */
             status: number;
             /** @description What failed and what to do, for people. */
             detail: string;
@@ -551,13 +560,25 @@ export interface components {
              * @enum {string}
              */
             state: "pending" | "fired" | "cancelled";
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
-            /** @description When the event was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
@@ -569,7 +590,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -599,9 +623,15 @@ export interface components {
         Published: {
             /** @description The event's id. */
             message_id: string;
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
             /** @description Whether the id was already stored, so that nothing was added. */
             duplicate: boolean;
@@ -690,7 +720,10 @@ export interface components {
          * @description The number of matching events.
          */
         Count: {
-            /** @description The number of items that match or were changed. */
+            /**
+             * Format: int64
+             * @description The number of items that match or were changed.
+             */
             count: number;
         };
         /**
@@ -698,9 +731,15 @@ export interface components {
          * @description The events cancelled. To undo that, restore with `cancel_id`, or else `since` and `until`.
          */
         Cancelled: {
-            /** @description The number of items that match or were changed. */
+            /**
+             * Format: int64
+             * @description The number of items that match or were changed.
+             */
             count: number;
-            /** @description The number of matching items that could not be changed. */
+            /**
+             * Format: int64
+             * @description The number of matching items that could not be changed.
+             */
             skipped: number;
             /** @description Whether the change is unfinished. */
             more: boolean;
@@ -737,13 +776,25 @@ export interface components {
              * @enum {string}
              */
             state: "pending" | "fired" | "cancelled";
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
-            /** @description When the event was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
@@ -759,7 +810,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -788,29 +842,59 @@ export interface components {
              * @enum {string}
              */
             state: "pending" | "fired" | "cancelled";
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
-            /** @description When the event was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
             /** @description Identifies this delivery in an ack, nack, release or extend. */
             receipt: string;
-            /** @description The number of this delivery to the group, from 1. */
+            /**
+             * Format: int64
+             * @description The number of this delivery to the group, from 1.
+             */
             attempt: number;
-            /** @description The event's place in its partition's delivery order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's delivery order.
+             */
             position: number;
-            /** @description The time within which to ack, nack or extend. */
+            /**
+             * Format: int64
+             * @description The time within which to ack, nack or extend.
+             */
             lease_ms: number;
-            /** @description 1: claim the event before starting it. 2: also run it alone. */
+            /**
+             * Format: int64
+             * @description 1: claim the event before starting it. 2: also run it alone.
+             */
             suspicion?: number;
-            /** @description When the lease began, on the leader's clock. Nodes before 0.6.0 omit it. */
+            /**
+             * Format: int64
+             * @description When the lease began, on the leader's clock. Nodes before 0.6.0 omit it.
+             */
             sent_ts?: number;
-            /** @description For how long the event must run alone, if not until it ends. */
+            /**
+             * Format: int64
+             * @description For how long the event must run alone, if not until it ends.
+             */
             alone_ms?: number;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
@@ -820,7 +904,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -834,7 +921,10 @@ export interface components {
         WorkerName: {
             /** @description The member's host; may be empty. */
             host: string;
-            /** @description The process id. */
+            /**
+             * Format: int64
+             * @description The process id.
+             */
             pid: number;
             /** @description The name of the program or library; by default "http". */
             client?: string | null;
@@ -850,9 +940,15 @@ export interface components {
         Departure: {
             /** @description The `worker` of the pulls. */
             worker: components["schemas"]["WorkerName"];
-            /** @description The number of this worker's pull, which grows with each request. */
+            /**
+             * Format: int64
+             * @description The number of this worker's pull, which grows with each request.
+             */
             serial: number;
-            /** @description The `serial` of the last pull whose response has arrived, or 0. */
+            /**
+             * Format: int64
+             * @description The `serial` of the last pull whose response has arrived, or 0.
+             */
             received: number;
         };
         /**
@@ -960,13 +1056,25 @@ export interface components {
              * @enum {string}
              */
             state: "pending" | "fired" | "cancelled";
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
-            /** @description When the event was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
@@ -986,7 +1094,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -1024,7 +1135,10 @@ export interface components {
              * @enum {string}
              */
             state: "waiting" | "running" | "retrying" | "acked" | "expired" | "withdrawn" | "stopped" | "dead" | "skipped" | "finished";
-            /** @description The running attempt, or the next one of a retry; otherwise 0. */
+            /**
+             * Format: int64
+             * @description The running attempt, or the next one of a retry; otherwise 0.
+             */
             attempt: number;
             /** @description When the retry is due, in epoch ms. */
             next_ts: number | null;
@@ -1060,7 +1174,10 @@ export interface components {
             member: string;
             /** @description The member's host; may be empty. */
             host: string;
-            /** @description The member's process id; 0 if unknown. */
+            /**
+             * Format: int64
+             * @description The member's process id; 0 if unknown.
+             */
             pid: number;
         };
         /**
@@ -1071,9 +1188,15 @@ export interface components {
          *     false if the attempt did not count towards `max_attempts`.
          */
         FailedAttempt: {
-            /** @description The number of this delivery to the group, from 1. */
+            /**
+             * Format: int64
+             * @description The number of this delivery to the group, from 1.
+             */
             attempt: number;
-            /** @description When the attempt failed, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the attempt failed, in epoch ms.
+             */
             failed_ts: number;
             /** @description Why the attempt failed. */
             reason: string;
@@ -1110,17 +1233,32 @@ export interface components {
              * @enum {string}
              */
             state: "pending" | "fired" | "cancelled";
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
-            /** @description When the event was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
-            /** @description The event's place in its partition's delivery order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's delivery order.
+             */
             position: number;
             /** @description Why the event became a dead letter, and where it came from. */
             failure: components["schemas"]["FailureInfo"] | null;
@@ -1134,7 +1272,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -1152,17 +1293,29 @@ export interface components {
             reason: string;
             /** @description The consumer group's name. */
             group: string;
-            /** @description The number of deliveries that failed. */
+            /**
+             * Format: int64
+             * @description The number of deliveries that failed.
+             */
             attempts: number;
             /** @description The topic's name. */
             topic: string;
-            /** @description The partition's number, from 0. */
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
             partition: number;
-            /** @description The event's place in its partition's publish order. */
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
             offset: number;
             /** @description The event's id. */
             message_id: string;
-            /** @description The due time, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
             schedule_ts: number;
             /** @description The exception's type; may be empty. */
             error_type: string;
@@ -1176,9 +1329,15 @@ export interface components {
          * @description The result of a bulk change. If `more` is true, repeat it with `next` as `cursor`.
          */
         Affected: {
-            /** @description The number of items that match or were changed. */
+            /**
+             * Format: int64
+             * @description The number of items that match or were changed.
+             */
             count: number;
-            /** @description The number of matching items that could not be changed. */
+            /**
+             * Format: int64
+             * @description The number of matching items that could not be changed.
+             */
             skipped: number;
             /** @description Whether the change is unfinished. */
             more: boolean;
@@ -1224,15 +1383,24 @@ export interface components {
             start_ms: number | null;
             /** @description When the schedule ends, in epoch ms. */
             end_ms: number | null;
-            /** @description The most by which an occurrence is delayed, to spread load. */
+            /**
+             * Format: int64
+             * @description The most by which an occurrence is delayed, to spread load.
+             */
             jitter_ms: number;
             /** @description The missed occurrences to publish: "all", "latest", "none" or a maximum age. */
             catch_up: string;
             /** @description Whether the schedule is paused. */
             paused: boolean;
-            /** @description Increases when the schedule changes. */
+            /**
+             * Format: int64
+             * @description Increases when the schedule changes.
+             */
             generation: number;
-            /** @description When the schedule was stored, in epoch ms. */
+            /**
+             * Format: int64
+             * @description When the schedule was stored, in epoch ms.
+             */
             put_ts: number;
             /** @description The next occurrence in epoch ms, if there is one. */
             next_ts: number | null;
@@ -1259,7 +1427,10 @@ export interface components {
             payload?: string;
             /** @description The payload in base64, in place of `payload`. */
             payload_base64?: string;
-            /** @description The size of the whole payload. */
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
             payload_bytes: number;
             /** @description The headers. */
             meta: {
@@ -1283,7 +1454,10 @@ export interface components {
             login_required: boolean;
             /** @description The caller's user; null without a login. */
             user: string | null;
-            /** @description The node's clock, in epoch ms. */
+            /**
+             * Format: int64
+             * @description The node's clock, in epoch ms.
+             */
             now_ms: number;
         };
     };
@@ -1388,6 +1562,7 @@ export interface operations {
             content: {
                 "application/json": {
                     /**
+                     * Format: int64
                      * @description The number of partitions.
                      * @default 1
                      */
@@ -2009,6 +2184,7 @@ export interface operations {
             content: {
                 "application/json": {
                     /**
+                     * Format: int64
                      * @description The most items to return.
                      * @default 1
                      */
@@ -2028,6 +2204,7 @@ export interface operations {
                     /** @description The process to name in the stories of the events. */
                     worker?: components["schemas"]["WorkerName"] | null;
                     /**
+                     * Format: int64
                      * @description The number of this worker's pull, which grows with each request.
                      * @default 0
                      */

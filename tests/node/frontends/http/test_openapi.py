@@ -3,11 +3,15 @@
 import json
 import re
 
+import pytest
+
 from chronosdb.node.frontends.http import openapi
+from chronosdb.node.frontends.http.application import openapi_json
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from chronosdb.raft.machine.groups import GROUP_MODES
 
 DOCUMENT = openapi.document(ENDPOINTS)
+PLAIN = json.loads(openapi_json(plain=True))
 NAMED = DOCUMENT["components"]["schemas"]
 OPERATIONS = {o["operationId"]: o for path in DOCUMENT["paths"].values() for o in path.values()}
 BODIES = {
@@ -38,8 +42,43 @@ def test_defaults_appear_only_within_request_bodies():
     assert NAMED["Affected"]["required"] == ["count", "skipped", "more", "next"]
 
 
-def test_every_reference_resolves():
-    assert set(re.findall(r"#/components/schemas/(\w+)", json.dumps(DOCUMENT))) == set(NAMED)
+def objects(value):
+    found = []
+    json.loads(json.dumps(value), object_hook=lambda one: found.append(one) or one)
+    return found
+
+
+@pytest.mark.parametrize("document", [DOCUMENT, PLAIN])
+def test_every_reference_resolves(document):
+    names = re.findall(r"#/components/schemas/(\w+)", json.dumps(document))
+    assert {*names, "Binary"} == set(document["components"]["schemas"])
+
+
+@pytest.mark.parametrize(("kind", "wide"), [("integer", "int64"), ("number", "double")])
+def test_numbers_have_64_bits(kind, wide):
+    assert {one.get("format") for one in objects(DOCUMENT) if one.get("type") == kind} == {wide}
+
+
+def test_the_plain_document_has_unions_only_with_null():
+    unions = [one["anyOf"] for one in objects(PLAIN) if "anyOf" in one]
+    assert [one for one in unions if one[1:] != [{"type": "null"}]] == []
+
+
+def test_only_the_plain_document_renames_schemas():
+    assert "NewEvent" in NAMED
+    assert "EventInput" in PLAIN["components"]["schemas"]
+    assert not re.findall(r'"New[A-Z]', json.dumps(PLAIN))
+
+
+def test_the_plain_document_narrows_no_response():
+    responses = {name: one for name, one in NAMED.items() if "additionalProperties" not in one}
+    plain = fields(PLAIN["components"]["schemas"])
+    changed = [plain[name] for name, field in fields(responses).items() if plain[name] != field]
+    assert [one for one in changed if one["type"] != "object" and "enum" not in one] == []
+
+
+async def test_a_misspelled_choice_of_document_is_an_error(api):
+    assert "true or false" in (await api.get("/openapi.json", 400, plain="yes"))["detail"]
 
 
 def test_states_and_modes_list_their_values():

@@ -14,6 +14,7 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.http import dashboard, openapi
 from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
 from chronosdb.node.frontends.http.endpoint import PREFIX, Endpoint
+from chronosdb.node.frontends.http.plain_openapi import make_plain
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.frontends.http.requests import Requests
 from chronosdb.node.frontends.http.routes import ENDPOINTS
@@ -55,11 +56,17 @@ class Application:
         return await self._requests.serve(endpoint, request)
 
 
-async def _openapi(_request: Request) -> Response:
-    return Response(openapi_json(), media_type="application/json")
+async def _openapi(request: Request) -> Response:
+    plain = request.query_params.get("plain", "false").lower()
+    if plain not in {"true", "1", "false", "0"}:
+        raise HttpError(400, "invalid_argument", "invalid query: plain must be true or false")
+    return Response(openapi_json(plain=plain in {"true", "1"}), media_type="application/json")
 
 
 @cache
-def openapi_json() -> bytes:
-    """Return the OpenAPI document of all endpoints."""
-    return msgspec.json.encode(openapi.document(ENDPOINTS))
+def openapi_json(*, plain: bool = False) -> bytes:
+    """Return the OpenAPI document of all endpoints, or the plain one for code generators."""
+    document = openapi.document(ENDPOINTS)
+    if plain:
+        make_plain(document)
+    return msgspec.json.encode(document)

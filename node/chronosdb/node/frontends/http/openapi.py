@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache, reduce
 from importlib.metadata import version
 from operator import or_
@@ -18,6 +18,8 @@ from chronosdb.node.frontends.http.models import Output, public_fields
 from chronosdb.node.frontends.http.problems import PROBLEM_JSON, ProblemDetails
 
 _JSON: Final = "application/json"
+#: Without a format, generators choose 32 bits, which cannot hold a time.
+_FORMATS: Final = {"integer": "int64", "number": "double"}
 
 
 def document(endpoints: Sequence[Endpoint]) -> dict[str, Any]:
@@ -27,7 +29,7 @@ def document(endpoints: Sequence[Endpoint]) -> dict[str, Any]:
     for endpoint in endpoints:
         path = paths.setdefault(endpoint.path.replace(":path}", "}"), {})
         path[endpoint.method.lower()] = _operation(endpoint, schemas)
-    return {
+    whole = {
         "openapi": "3.1.0",
         "info": {"title": "ChronosDB", "version": version("chronosdb")},
         "paths": paths,
@@ -37,6 +39,24 @@ def document(endpoints: Sequence[Endpoint]) -> dict[str, Any]:
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
+    for schema in schemas_in(whole):
+        if schema.get("type") in _FORMATS:
+            schema["format"] = _FORMATS[schema["type"]]
+    return whole
+
+
+def schemas_in(whole: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield each schema of a document, and then those that it contains. The caller may change them."""
+    left = list(whole["components"]["schemas"].values())
+    for operation in (one for path in whole["paths"].values() for one in path.values()):
+        messages = operation.get("requestBody", {}), *operation["responses"].values()
+        contents = (one for message in messages for one in message.get("content", {}).values())
+        left += (one["schema"] for one in (*operation["parameters"], *contents))
+    while left:
+        yield (schema := left.pop())
+        left += (*schema.get("properties", {}).values(), *schema.get("anyOf", ()))
+        elements = schema.get("items"), schema.get("additionalProperties")
+        left += (one for one in elements if isinstance(one, dict))
 
 
 class _Schemas:
