@@ -29,6 +29,7 @@ TYPESCRIPT = (
 ENVIRONMENT = os.environ | {
     "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
     "JAVA_OPTS": "-XX:TieredStopAtLevel=1",
+    "CGO_ENABLED": "0",
     "GOPROXY": "off",
     "no_proxy": "*",
 }
