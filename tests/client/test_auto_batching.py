@@ -7,7 +7,7 @@ from functools import partial
 import anyio
 import pytest
 
-from chronosdb.client import Client, Conflict, ConnectionLost, Overloaded, PublishResult
+from chronosdb.client import Client, Conflict, ConnectionLost, NotFound, Overloaded, PublishResult
 from chronosdb.client.publishing.outcomes import Outcome
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -48,6 +48,31 @@ async def publish_and_cancel(db: Client, message_id: str) -> None:
 def frames(node: FakeNode) -> list[set[bytes]]:
     """Return the ids in each received Publish."""
     return [set(EventBatch(message.batch).ids()) for message in node.got(m.Publish)]
+
+
+@on_fake_node
+async def test_the_first_publishes_share_the_lookup_of_their_topic(node, db) -> None:
+    db._topics.forget("orders")
+    await publish_at_once(db, "a", "b", "c")
+    assert len(node.got(m.DescribeTopic)) == 1
+
+
+@on_fake_node
+async def test_a_failed_lookup_fails_only_the_call_that_began_it(node, db) -> None:
+    db._topics.forget("orders")
+    node.script(m.DescribeTopic, fails_with(NotFound("not yet")))
+    outcomes = await publish_at_once(db, "a", "b")
+    assert set(map(type, outcomes.values())) == {NotFound, PublishResult}
+
+
+@on_fake_node
+async def test_a_cancelled_lookup_strands_no_other_call(node, db) -> None:
+    db._topics.forget("orders")
+    node.script(m.DescribeTopic, stays_silent)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(publish_and_cancel, db, "a")
+        await anyio.sleep(0.001)
+        assert (await db.publish("orders", b"x")).offset == 0
 
 
 @on_fake_node

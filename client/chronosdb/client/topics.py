@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import anyio
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
+from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Conflict, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound
 
 T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Lookup:
+    """A request for a topic that is not cached, for which concurrent calls wait."""
+
+    done: anyio.Event = field(default_factory=anyio.Event)
+    failure: m.Failed | None = None
 
 
 class Topics:
@@ -21,6 +31,7 @@ class Topics:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
+        self._lookups: dict[str, _Lookup] = {}
 
     async def partitions(self, name: str) -> int:
         """Return a topic's partition count, which is cached and may be stale.
@@ -28,7 +39,29 @@ class Topics:
         Raises:
             NotFound: no such topic.
         """
-        return len(self._cluster.leaders.all(name)) or (await self.describe(name)).partitions
+        if count := len(self._cluster.leaders.all(name)):
+            return count
+        if name in self._lookups:
+            return await self._partitions_after(self._lookups[name], name)
+        lookup = self._lookups[name] = _Lookup()
+        try:
+            return (await self.describe(name)).partitions
+        except ChronosError as error:
+            lookup.failure = to_failed(error)
+            raise
+        finally:
+            del self._lookups[name]
+            lookup.done.set()
+
+    async def _partitions_after(self, lookup: _Lookup, name: str) -> int:
+        """Use another call's lookup. If that fails, ask again for the rest of the timeout."""
+        until_s = anyio.current_time() + self._cluster.retry.timeout_s
+        await lookup.done.wait()
+        if lookup.failure is None:  # It has succeeded, or its caller was cancelled.
+            return len(self._cluster.leaders.all(name)) or (await self.describe(name)).partitions
+        with anyio.CancelScope(deadline=until_s):
+            return (await self.describe(name)).partitions
+        raise to_error(lookup.failure)
 
     async def describe(self, name: str) -> m.TopicInfo:
         """Fetch a topic's current description, or raise NotFound."""
