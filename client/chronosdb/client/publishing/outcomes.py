@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from chronosdb.client.publishing.partial_failure import OUTCOME_KEYS
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import to_error, to_failed
+from chronosdb.common.refusals import refused_ids
 from chronosdb.wire import Event
-from chronosdb.wire.errors import ChronosError, Conflict, NotFound, ids_taken
+from chronosdb.wire.errors import ChronosError, NotFound
 
 #: Stores events, all of which have ids; see `Client.publish_many`.
 PublishMany: TypeAlias = Callable[[Sequence[Event]], Awaitable[list[PublishResult]]]
@@ -38,24 +38,11 @@ async def publish_each(
         # Retryable errors and a missing or recreated topic affect all events alike.
         if error.retryable or isinstance(error, NotFound) or len(events) == 1:
             return [to_error(to_failed(error)) for _ in events]
-        taken = taken_ids(error, events)
-    rest = [event for event in events if event.message_id not in taken]
+        refused = refused_ids(error, (event.message_id for event in events))
+    rest = [event for event in events if event.message_id not in refused]
     middle = len(rest) // 2
     outcomes: list[Outcome] = []
     for half in filter(None, (rest[:middle], rest[middle:])):
         outcomes += await publish_each(publish, half)
     others = iter(outcomes)
-    return [taken.get(event.message_id) or next(others) for event in events]
-
-
-def taken_ids(error: ChronosError, events: Sequence[Event]) -> dict[str | None, Conflict]:
-    """Find the message ids that a publish error reports as already used by different events.
-
-    Return a Conflict error for each id. An id that occurs more than once in this batch is left out,
-    because its first occurrence may be valid.
-    """
-    named = error.details.get("message_ids") if isinstance(error, Conflict) else None
-    if not isinstance(named, list):
-        return {}
-    times = Counter(event.message_id for event in events)
-    return {name: ids_taken([name]) for name in named if times[name] == 1}
+    return [refused.get(event.message_id) or next(others) for event in events]

@@ -10,9 +10,10 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.importing.event_file import Batch
 from chronosdb.client.cli.importing.text import Record
 from chronosdb.client.publishing.ids import IdGenerator
-from chronosdb.client.publishing.outcomes import PublishMany, taken_ids
+from chronosdb.client.publishing.outcomes import PublishMany
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.common.advice import reworded
+from chronosdb.common.refusals import refused_ids
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.event import Event
 
@@ -131,11 +132,12 @@ class Importer:
 
     async def _bisect(self, batch: _Events, error: ChronosError) -> None:
         # Without skipping, only bisection tells which rejected record is the first.
-        taken = taken_ids(error, [event for _, event in batch]) if self._on_skipped else {}
+        ids = (event.message_id for _, event in batch)
+        refused = refused_ids(error, ids) if self._on_skipped else {}
         rest = []
         for record, event in batch:
-            if event.message_id in taken:
-                self._reject(record, taken[event.message_id])
+            if event.message_id in refused:
+                self._reject(record, refused[event.message_id])
             else:
                 rest.append((record, event))
         middle = len(rest) // 2

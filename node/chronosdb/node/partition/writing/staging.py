@@ -237,7 +237,7 @@ class Staging(Struct):
             due = Due(due_ms[past], past + stored.start)
         waiting = batch.count - len(due.offsets)
         if waiting and self.limits.max_delay_ms and limited:
-            self.limits.check_due(int(np.frombuffer(batch.due, np.int64).max()), self.now_ms)
+            self.limits.check_batch(batch, self.now_ms)
         if waiting and self.limits.max_pending and limited:
             self.limits.check_pending(self.pending, waiting)
         self.waiting += waiting
