@@ -76,6 +76,9 @@ async def http_failures(node, _db):
     conflicting = {"payload": "other", "message_id": "first", "key": "k"}
     await api.post("/topics/t/events", 409, **conflicting)
     await api.post("/topics/t/batch", 409, events=[conflicting, {"payload": "x"}])
+    await api.post("/topics/t/batch", 409, events=[conflicting | {"independent": True}] * 2)
+    await api.post("/topics/t/batch", 400, events=[{"at": "never"}])
+    await api.post("/topics/t/batch", 400, events=[{"acks": "some"}])
     await api.post("/topics/t/events", 400, at="never")
     await api.get("/topics/none/events", 404)
     await api.get("/nowhere", 404)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager, suppress
-from itertools import count
+from itertools import count, cycle
 from math import inf
 from queue import SimpleQueue
 from unittest.mock import patch
@@ -415,9 +415,11 @@ class PullProcess(InProcess):
 
     async def _renew(self, receipts, told):
         lease_s = self._world.program.ack_timeout_s
-        while True:
+        for wait_s in cycle((0.5, None)):
             await trio.sleep(min(RENEW_S, lease_s / 3))
-            if "stop" in await self._post("extend", 1, receipts=receipts, lease=lease_s):
+            if "stop" in await self._post(
+                "extend", 1, receipts=receipts, lease=lease_s, wait=wait_s
+            ):
                 told.set()
 
     async def _post(self, verb, within_s, **fields):

@@ -69,6 +69,7 @@ class Producers:
         machines = self._world.stage.machines
         problem = "no machine answers"
         self._turn += 1
+        rows = [row | {"independent": self._turn % 2 == 0} for row in rows]
         first = self._turn % len(machines)
         for machine in machines[first:] + machines[:first]:
             try:

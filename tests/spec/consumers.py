@@ -109,7 +109,7 @@ class Puller:
         await self._post("extend", {"receipts": [held.handle], "lease": 1})
 
     async def is_told(self, held, _wait_s):
-        answer = await self._post("extend", {"receipts": [held.handle], "lease": 1})
+        answer = await self._post("extend", {"receipts": [held.handle], "lease": 1, "wait": 3})
         return answer == {"stop": [held.handle]}
 
     async def nack(self, held, reason, delay_s, counts, final):

@@ -67,6 +67,8 @@ export interface paths {
          * Publish several events.
          * @description The request is not atomic. After an error, `details.stored` lists the indices of the events
          *     that are known to be stored, and `details.results` has their results if there are any.
+         *     `details.refused` has the `index` and error of each event that is known to be at fault.
+         *     If a partition refuses an event that is `independent`, it still stores the others.
          */
         post: operations["publish_batch"];
         delete?: never;
@@ -263,6 +265,7 @@ export interface paths {
         /**
          * Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts.
          * @description The status is 200 instead of 204 if some jobs are to stop. A 409 lists those in `details.stop`.
+         *     With `wait`, a 503 that lists partitions in `details.unreachable` was applied to all others.
          */
         post: operations["extend"];
         delete?: never;
@@ -677,6 +680,8 @@ export interface components {
             until?: ("due" | "started") | null;
             /** @description Unique to one call, so that a repeat with `replace` or `if_pending` stores nothing. */
             idempotency_key?: string | null;
+            /** @description Whether a partition that refuses this event still stores the others. */
+            independent?: boolean | null;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string | number | null;
             /** @description The key in base64, in place of `key`. */
@@ -980,12 +985,16 @@ export interface components {
         /**
          * Extension
          * @description Deliveries whose leases should last for at least `lease` from now.
+         *
+         *     With `wait`, the node asks each leader once, and waits at most that long for it, or 3 s.
          */
         Extension: {
             /** @description The `receipt` of each delivery. */
             receipts: string[];
             /** @description How long from now the leases should last, at least. Seconds, or text such as "1h30m". */
             lease: number | string;
+            /** @description How long to wait for the leaders of the partitions, at most 3 s. Seconds, or text such as "1h30m". */
+            wait?: (number | string) | null;
             /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
             worker?: components["schemas"]["WorkerName"] | null;
         };

@@ -34,6 +34,9 @@ class Lease(NamedTuple):
     generation: Millis
 
 
+_Leases: TypeAlias = Annotated[list[Lease], Meta(max_length=MAX_PULL_EVENTS)]
+
+
 class Serial(NamedTuple):
     """The number of a worker's pull, and that of the last pull whose response it has received."""
 
@@ -74,7 +77,7 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     topic: Name
     group: Name
     partition: PartitionId
-    leases: Annotated[list[Lease], Meta(max_length=MAX_PULL_EVENTS)]
+    leases: _Leases
     verdict: Verdict
     ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None
     reason: Reason
@@ -100,6 +103,31 @@ class LeasesLost(Message, frozen=True, array_like=True, omit_defaults=True, tag=
 
     leases: list[Lease]
     stopping: list[Lease] = field(default_factory=list)
+
+
+class ExtendLeases(Message, frozen=True, array_like=True, tag=690):
+    """Extend leases of several partitions. This needs feature level 7. Response: `LeasesExtended`."""
+
+    topic: Name
+    group: Name
+    leases: Annotated[dict[PartitionId, _Leases], Meta(max_length=MAX_PULL_EVENTS)]
+    #: These are as in `SettleLeases`.
+    ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
+    worker: m.WorkerInfo | None
+    cooperative: bool
+
+    def of_partition(self, index: int) -> SettleLeases:
+        """Return the part of this request that concerns one partition."""
+        fields = self.topic, self.group, index, self.leases[index]
+        return SettleLeases(
+            *fields, "extend", self.ms, "", worker=self.worker, cooperative=self.cooperative
+        )
+
+
+class LeasesExtended(Message, frozen=True, array_like=True, tag=691):
+    """The result for each partition that the node serves."""
+
+    partitions: dict[PartitionId, LeasesLost]
 
 
 class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
@@ -151,5 +179,5 @@ class ReplayPage(Message, frozen=True, array_like=True, tag=246):
     by_key: bool = False
 
 
-StatelessRequest: TypeAlias = Pull | SettleLeases | m.Replay
-StatelessResponse: TypeAlias = Pulled | LeasesLost | ReplayPage
+StatelessRequest: TypeAlias = Pull | SettleLeases | ExtendLeases | m.Replay
+StatelessResponse: TypeAlias = Pulled | LeasesLost | LeasesExtended | ReplayPage

@@ -12,6 +12,7 @@ from chronosdb.node.groups.pulling.puller import OnMissed
 from chronosdb.node.peers.stateless_messages import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
+    ExtendLeases,
     Lease,
     LeasesLost,
     Pull,
@@ -26,7 +27,9 @@ from chronosdb.wire import messages as m
 __all__ = [
     "MAX_PULL_EVENTS",
     "MAX_WAIT_MS",
+    "ExtendLeases",
     "Lease",
+    "LeasesLost",
     "Pull",
     "PullMode",
     "ReplayPage",
@@ -41,7 +44,9 @@ def _topic(_: object, request: m.Replay) -> Resource:
     return Resource(Kind.TOPIC, request.topic)
 
 
-def _group(_: object, request: Pull | SettleLeases, *_args: object, **_options: object) -> Resource:
+def _group(
+    _: object, request: Pull | SettleLeases | ExtendLeases, *_args: object, **_options: object
+) -> Resource:
     return Resource(Kind.GROUP, request.topic, request.group)
 
 
@@ -66,6 +71,11 @@ class StatelessOperations(BaseSession):
     async def settle_leases(self, request: SettleLeases) -> LeasesLost:
         """Ack, nack or extend pulled events."""
         return await self._backend.puller.settle(request)
+
+    @operation(Action.CONSUME, _group, ExtendLeases)
+    async def extend_leases(self, request: ExtendLeases, wait_ms: int) -> dict[int, LeasesLost]:
+        """Extend pulled events, and return a result for each partition that answered in time."""
+        return await self._backend.puller.extend(request, wait_ms)
 
     @operation(Action.READ, _topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:

@@ -22,6 +22,7 @@ class Endpoint:
     """One method on one path.
 
     The handler takes `call`, the path's parameters, and optionally the structs `query` and `body`.
+    If such a struct has a static method `error_details`, that gets the JSON that it cannot decode.
     """
 
     def __init__(
@@ -69,7 +70,10 @@ class Endpoint:
                 except UNREADABLE as error:
                     hint = _PAYLOAD_HINT if str(error).endswith(".payload`") else ""
                     problem = json_problem(error, raw)
-                    raise InvalidArgument(f"invalid {name}: {problem}{hint}") from None
+                    explain = getattr(self.parameters[name], "error_details", None)
+                    raise InvalidArgument(
+                        f"invalid {name}: {problem}{hint}", details=explain and explain(raw)
+                    ) from None
             elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
                 raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
         return arguments

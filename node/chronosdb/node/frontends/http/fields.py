@@ -69,6 +69,7 @@ _EVENTS: Final = {
     " stores nothing.",
     "retry": "Whether the node waits up to 10 s for a partition that is full or has no leader.",
     "if_pending": "Store nothing while the id is pending, and otherwise a new event.",
+    "independent": "Whether a partition that refuses this event still stores the others.",
     "NewEvent.until": _UNTIL,
     "PublishOptions.until": _UNTIL,
     "max_wait": "With `replace`, the time within which the event or a replacement of it is due.",
@@ -149,6 +150,7 @@ _CONSUMING: Final = {
     "sample": "The most letters to examine.",
     "since_ms": "When the group was created or last reset, in epoch ms.",
     "to": 'The new position: "earliest", "latest" or a time.',
+    "Extension.wait": "How long to wait for the leaders of the partitions, at most 3 s.",
     "wait": "How long to wait for the first event, at most 60 s.",
 }
 _CONTROLS: Final = {

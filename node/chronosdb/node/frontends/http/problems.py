@@ -36,6 +36,11 @@ class ProblemDetails(msgspec.Struct):
     details: dict[str, Any]
 
 
+def detail_of(error: ChronosError) -> str:
+    """Return an error's message in the terms of the HTTP API."""
+    return reworded(error.message, "http")[:_DETAIL_CHARS]
+
+
 class HttpError(Exception):
     """A failed request, with the response to send."""
 
@@ -67,7 +72,7 @@ class HttpError(Exception):
         status = _STATUS_BY_CODE.get(error.code, 503 if error.retryable else 500)
         if "needs" in error.details:
             status = 403
-        return cls(status, error.code, reworded(error.message, "http"), details=error.details)
+        return cls(status, error.code, detail_of(error), details=error.details)
 
     async def respond(self, send: Send) -> None:
         """Send the error response."""

@@ -127,24 +127,23 @@ class PullMember:
         lost = [lease for lease in request.leases if lease.generation != generation]
         replies = []
         stopping = []
-        if request.verdict == "ack":
-            if current:
-                attempts = [(lease.position, lease.attempt) for lease in current]
-                replies = ack_attempts(
-                    leader.deliveries.group(self._group), self.subscription, attempts
-                )
+        if request.verdict == "ack" and current:
+            attempts = [(lease.position, lease.attempt) for lease in current]
+            group = leader.deliveries.group(self._group)
+            replies = ack_attempts(group, self.subscription, attempts)
+        elif request.verdict == "extend":  # This writes nothing, so there is no reply to wait for.
+            for lease in current:
+                if not self._apply(leader, request, lease, lambda _error: None):
+                    lost.append(lease)
+                elif lease.position in leader.groups[self._group].stopping:
+                    stopping.append(lease)
         else:
             for lease in current:
                 reply = Future[ChronosError | None]()
-                if not self._apply(leader, request, lease, reply.set):
+                if self._apply(leader, request, lease, reply.set):
+                    replies.append(reply)
+                else:
                     lost.append(lease)
-                    continue
-                replies.append(reply)
-                if (
-                    request.verdict == "extend"
-                    and lease.position in leader.groups[self._group].stopping
-                ):
-                    stopping.append(lease)
         for reply in replies:
             if (error := await reply.get()) is not None:
                 raise error

@@ -10,6 +10,7 @@ A pull says which partitions it could not ask, and fails if it could ask none (g
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -26,11 +27,19 @@ from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, SettleLeases
+from chronosdb.node.peers.stateless_messages import (
+    ExtendLeases,
+    LeasesExtended,
+    LeasesLost,
+    Pull,
+    Pulled,
+    SettleLeases,
+)
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.random_source import RandomSource
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
@@ -120,6 +129,38 @@ class Puller:
         if not request.counts and leader != self._fanout.me:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return await self._router.request(leader, request, LeasesLost, PULL)
+
+    async def extend(self, request: ExtendLeases, wait_ms: int) -> dict[int, LeasesLost]:
+        """Send each leader one request for all its partitions, and return their results.
+
+        A partition is left out if it has no leader, or one that does not answer within `wait_ms`.
+        """
+        if self._fanout.has_peers:
+            require_level(self._metadata.view, FeatureLevel.V7, "an extension with a wait")
+        await self._prepare(request.topic)
+        leaders = self._broker.topic(request.topic).leaders
+        me = self._fanout.me
+        led = defaultdict[str, list[int]](list)
+        for index in request.leases:
+            # This node finds out whether an unknown partition is new or gone.
+            node = leaders[index] if self._fanout.has_peers and index < len(leaders) else me
+            if node:
+                led[node].append(index)
+        results: dict[int, LeasesLost] = {}
+
+        async def ask(node: str) -> None:
+            part = replace(request, leases={index: request.leases[index] for index in led[node]})
+            try:
+                with trio.move_on_after(wait_ms / 1000):
+                    answer = await self._router.request(node, part, LeasesExtended, PULL)
+                    results.update(answer.partitions)
+            except ChronosError as error:
+                if not error.retryable:
+                    raise
+                drop_frames(error)
+
+        await (ask(*led) if len(led) == 1 else run_each(led, ask, len(led)))
+        return results
 
     async def _requeue_lost(self, request: Pull) -> None:
         """Tell every leader of a lost response. One that fails is left to the ack timeout."""

@@ -16,12 +16,20 @@ from chronosdb.node.groups.pulling.member import PullMember
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, PullMode, SettleLeases
+from chronosdb.node.peers.stateless_messages import (
+    ExtendLeases,
+    LeasesExtended,
+    LeasesLost,
+    Pull,
+    Pulled,
+    PullMode,
+    SettleLeases,
+)
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Conflict, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 
 #: The member has this name on every node, so that it is listed once.
 _MEMBER: Final = "chronos.http"
@@ -31,7 +39,7 @@ WATCHES_MAX: Final = 64
 
 
 class PullServer:
-    """Serves `Pull` and `SettleLeases` for the partitions that this node leads."""
+    """Serves pulls, verdicts and extensions for the partitions that this node leads."""
 
     def __init__(
         self,
@@ -52,6 +60,7 @@ class PullServer:
         self._watches = Counter[str]()
         fanout.serve(Pull, self._pull)
         fanout.serve(SettleLeases, self._settle)
+        fanout.serve(ExtendLeases, self._extend)
 
     async def run(self) -> None:
         """Remove idle members, which would keep their groups from being deleted, until cancelled."""
@@ -82,10 +91,28 @@ class PullServer:
 
     async def _settle(self, _node: str, request: SettleLeases) -> LeasesLost:
         key = (request.topic, request.group)
-        mode = (await self._broker.lookup(partial(self._broker.group, *key))).mode
-        async with self._member(key, pull_mode(request.group, mode), "earliest") as member:
+        async with self._member(key, await self._mode(key), "earliest") as member:
             leader = self._broker.partition(request.topic, request.partition)
             return await member.settle(leader, request)
+
+    async def _extend(self, _node: str, request: ExtendLeases) -> LeasesExtended:
+        key = (request.topic, request.group)
+        results = {}
+        async with self._member(key, await self._mode(key), "earliest") as member:
+            for index, leases in request.leases.items():
+                find = partial(self._broker.partition, request.topic, index)
+                try:
+                    leader = await self._broker.lookup(find)
+                    results[index] = await member.settle(leader, request.of_partition(index))
+                except NotFound:
+                    results[index] = LeasesLost(leases)
+                except ChronosError:
+                    continue  # The client is told that this partition is unreachable.
+        return LeasesExtended(results)
+
+    async def _mode(self, key: GroupKey) -> PullMode:
+        group = await self._broker.lookup(partial(self._broker.group, *key))
+        return pull_mode(key[1], group.mode)
 
     @asynccontextmanager
     async def _member(

@@ -11,12 +11,15 @@ from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
 
+from chronosdb.common.advice import SEE_STATUS
 from chronosdb.common.arguments import span_ms
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.stateless import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
+    ExtendLeases,
     Lease,
+    LeasesLost,
     Pull,
     PullMode,
     Serial,
@@ -40,6 +43,7 @@ from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,
+    Overloaded,
 )
 from chronosdb.wire.messages import DeliverSuspects, WorkerInfo
 from chronosdb.wire.text import quoted
@@ -54,6 +58,8 @@ _RECEIPT: Final = struct.Struct("<HqHq")
 _Label: TypeAlias = Annotated[str, Meta(max_length=limits.MAX_LABEL_CHARS)]
 _Number: TypeAlias = Annotated[int, Meta(ge=0, lt=2**53)]
 _Receipts: TypeAlias = Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
+#: The receipts of a request, by partition and lease.
+_Parsed: TypeAlias = dict[int, dict[Lease, str]]
 
 
 class WorkerName(Input):
@@ -148,9 +154,13 @@ class Release(Leases):
 
 
 class Extension(Leases):
-    """Deliveries whose leases should last for at least `lease` from now."""
+    """Deliveries whose leases should last for at least `lease` from now.
+
+    With `wait`, the node asks each leader once, and waits at most that long for it, or 3 s.
+    """
 
     lease: Duration
+    wait: Duration | None = None
 
 
 class Stopping(Output):
@@ -237,9 +247,20 @@ async def extend(call: Call, topic: Name, group: Name, body: Extension) -> Stopp
     """Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts.
 
     The status is 200 instead of 204 if some jobs are to stop. A 409 lists those in `details.stop`.
+    With `wait`, a 503 that lists partitions in `details.unreachable` was applied to all others.
     """
     ms = span_ms("lease", body.lease, limits.MAX_EXTEND_MS)
-    stopping = await _settle(call, topic, group, body, "extend", ms=ms)
+    if body.wait is None:
+        stopping = await _settle(call, topic, group, body, "extend", ms=ms)
+    else:
+        call.require(Action.CONSUME, topic, group)
+        if not (wait_ms := span_ms("wait", body.wait, MAX_WAIT_MS)):
+            raise InvalidArgument('wait must leave the leaders time to answer, such as "500ms"')
+        parsed = _parse_all(topic, group, body)
+        leases = {index: list(some) for index, some in parsed.items()}
+        cooperative = bool(body.worker and body.worker.cooperative)
+        request = ExtendLeases(topic, group, leases, ms, _info(body.worker), cooperative)
+        stopping = _conclude(parsed, await call.session.extend_leases(request, wait_ms))
     return Stopping(stopping) if stopping else None
 
 
@@ -258,12 +279,8 @@ async def _settle(
     call.require(Action.CONSUME, topic, group)
     if isinstance(body, Leases) and body.worker is not None:
         fields |= {"worker": _info(body.worker), "cooperative": bool(body.worker.cooperative)}
-    leases = defaultdict[int, dict[Lease, str]](dict)
-    for receipt in body.receipts:
-        partition, lease = _parse(topic, group, receipt)
-        leases[partition][lease] = receipt
-    lost: list[str] = []
-    stopping: list[str] = []
+    leases = _parse_all(topic, group, body)
+    results: dict[int, LeasesLost] = {}
 
     async def settle(index: int) -> None:
         request = SettleLeases(
@@ -271,21 +288,33 @@ async def _settle(
         )
         if verdict == "extend" and request.cooperative:
             # Such a worker retries by itself, and must hear of an outage before its lease runs out.
-            ended = await call.session.settle_leases(request)
+            results[index] = await call.session.settle_leases(request)
         else:
-            ended = await call.retry(call.session.settle_leases, request)
-        lost.extend(leases[index][lease] for lease in ended.leases)
-        stopping.extend(leases[index][lease] for lease in ended.stopping)
+            results[index] = await call.retry(call.session.settle_leases, request)
 
     await each(leases, settle)
+    return _conclude(leases, results)
+
+
+def _conclude(leases: _Parsed, results: dict[int, LeasesLost]) -> list[str]:
+    """Return the receipts to stop. Raise an error unless the request was applied to all leases."""
+    lost = sorted(leases[index][one] for index in results for one in results[index].leases)
+    stopping = sorted(leases[index][one] for index in results for one in results[index].stopping)
+    details = {"lost": lost} | ({"stop": stopping} if stopping else {})
+    if unreachable := sorted(leases.keys() - results.keys()):
+        raise Overloaded(
+            f"no leader answered for {len(unreachable)} of the partitions; the request was applied"
+            f" to the others. Try again, or {SEE_STATUS}",
+            details={"unreachable": unreachable, **details},
+        )
     if lost:
         raise LeaseLost(
             f"{len(lost)} of the leases ended earlier, by an ack, a nack, the ack timeout, a"
             " group reset, a restore or the end of a failover's grace period; the request was"
             " applied to the others",
-            details={"lost": sorted(lost)} | ({"stop": sorted(stopping)} if stopping else {}),
+            details=details,
         )
-    return sorted(stopping)
+    return stopping
 
 
 def _serial(body: PullOptions | Departure) -> Serial | None:
@@ -309,6 +338,14 @@ def _receipt(topic: str, group: str, partition: int, lease: Lease) -> str:
     fields = _RECEIPT.pack(partition, *lease)
     checksum = zlib.crc32(fields + f"{topic}/{group}".encode())
     return urlsafe_b64encode(fields + checksum.to_bytes(4)).decode()
+
+
+def _parse_all(topic: str, group: str, body: Receipts) -> _Parsed:
+    leases: _Parsed = defaultdict(dict)
+    for receipt in body.receipts:
+        partition, lease = _parse(topic, group, receipt)
+        leases[partition][lease] = receipt
+    return leases
 
 
 def _parse(topic: str, group: str, receipt: str) -> tuple[int, Lease]:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import trio
-from msgspec import Meta, msgpack
+from msgspec import Meta, Raw, json, msgpack
 
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
@@ -33,20 +34,25 @@ from chronosdb.node.frontends.http.models import (
     time_ms,
 )
 from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.frontends.http.refusals import Refusals
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import (
     ChronosError,
+    Conflict,
     InvalidArgument,
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
+from chronosdb.wire.unreadable import UNREADABLE, json_problem
 
 routes: Final = Routes("Events")
 
 _EVENTS_MAX: Final = 10_000
 _BATCH_BYTES: Final = 1024 * 1024
 _EVENTS_PER_TURN: Final = 128
+#: Independent events may take a commit each. After this time, the client has to send the rest again.
+_INDEPENDENT_S: Final = 2.0
 
 _Acks: TypeAlias = Literal["leader", "quorum", "all"]
 
@@ -66,12 +72,34 @@ class NewEvent(NewContent):
     if_pending: Literal["keep"] | None = None
     until: Literal["due", "started"] | None = None
     idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)] | None = None
+    independent: bool | None = None
+
+
+class _RawEvents(Input):
+    events: Annotated[list[Raw], Meta(max_length=_EVENTS_MAX)]
+
+
+_RAW_EVENTS: Final = json.Decoder(_RawEvents)
+_EVENT: Final = json.Decoder(NewEvent)
 
 
 class NewEvents(Input):
     """The events to publish."""
 
     events: Annotated[list[NewEvent], Meta(max_length=_EVENTS_MAX)]
+
+    @staticmethod
+    def error_details(body: bytes) -> dict[str, Any]:
+        """List the events that keep a body from being decoded."""
+        refusals = Refusals()
+        with suppress(*UNREADABLE):
+            for index, raw in enumerate(_RAW_EVENTS.decode(body).events):
+                try:
+                    _EVENT.decode(raw)
+                except UNREADABLE as error:
+                    problem = json_problem(error, bytes(raw))
+                    refusals[index] = InvalidArgument(f"invalid body: {problem}")
+        return refusals.details()
 
 
 class PublishOptions(Input):
@@ -92,6 +120,7 @@ class _Item(NamedTuple):
     acks: _Acks | None
     reuse: Reuse | None
     idempotency_key: str | None
+    is_independent: bool
 
 
 class Published(Output):
@@ -130,16 +159,21 @@ async def publish_batch(
 
     The request is not atomic. After an error, `details.stored` lists the indices of the events
     that are known to be stored, and `details.results` has their results if there are any.
+    `details.refused` has the `index` and error of each event that is known to be at fault.
+    If a partition refuses an event that is `independent`, it still stores the others.
     """
     items = []
+    refusals = Refusals()
     now_ms = call.now_ms()
     for index, new_id in enumerate(_new_ids(call, len(body.events))):
         try:
             items.append(_item(body.events[index], new_id, query, now_ms))
         except InvalidArgument as error:
-            raise InvalidArgument(f"events[{index}]: {error}", details={"stored": []}) from None
+            refusals.add(index, error)
         if not index % _EVENTS_PER_TURN:
             await trio.lowlevel.checkpoint()
+    if refusals:
+        raise refusals.error({"stored": []})
     return PublishedBatch(await _store(call, topic, items, retry=query.retry))
 
 
@@ -171,7 +205,8 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
         RELATIVE if due is None or event.at is None else 0,
         None if expires is None else check_expiry(expires, due),
     )
-    return _Item(row, event.acks or options.acks, reuse, event.idempotency_key)
+    acks = event.acks or options.acks
+    return _Item(row, acks, reuse, event.idempotency_key, bool(event.independent))
 
 
 async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> list[Published]:
@@ -180,41 +215,78 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
         call.session.policy.charge(0)
     except Overloaded as error:
         raise HttpError(429, error.code, error.message) from None
-    results: dict[int, Published] = {}
-    now_ms = call.now_ms()
-    routed = defaultdict[int, list[int]](list)
+    return await _Publication(call, topic, items, retry=retry).run()
 
-    async def store(partition: int) -> None:
-        for indices in _batches(items, routed[partition]):
-            some = [items[i] for i in indices]
-            send = _operation(call, some, now_ms)
-            batch = encode_batch([item.row for item in some])
-            acks = check_acks(some[0].acks)
-            count = call.partition_count
-            attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
-            done = await (call.retry(attempt) if retry else attempt())
-            for n, (i, item) in enumerate(zip(indices, some, strict=True)):
-                due = None if done.duplicates[n] else _latest_due_ms(item, now_ms)
-                placement = done.offsets[n], done.duplicates[n], done.states[n]
-                results[i] = Published(item.row.message_id.decode(), partition, *placement, due)
 
-    async def store_rest(partitions: range) -> None:
+class _Publication:
+    """The events of one request, on their way to their partitions."""
+
+    def __init__(self, call: Call, topic: str, items: list[_Item], *, retry: bool) -> None:
+        self._call = call
+        self._topic = topic
+        self._items = items
+        self._retry = retry
+        self._began_ms = call.now_ms()
+        self._break_off_s = trio.current_time() + _INDEPENDENT_S
+        self._results: dict[int, Published] = {}
+        self._refusals = Refusals()
+
+    async def run(self) -> list[Published]:
+        try:
+            await self._call.routed(Action.PUBLISH, self._topic, self._store_rest)
+        except ChronosError as error:
+            error.details = error.details | self._stored() | self._refusals.details()
+            raise
+        if self._refusals:
+            raise self._refusals.error(self._stored())
+        return [self._results[index] for index in range(len(self._items))]
+
+    def _stored(self) -> dict[str, Any]:
+        stored = sorted(self._results)
+        results = [self._results[index] for index in stored]
+        return {"stored": stored, "results": results} if stored else {"stored": []}
+
+    async def _store_rest(self, partitions: range) -> None:
         count = len(partitions)
-        routed.clear()
-        for i, (row, *_) in enumerate(items):
-            if i not in results:
+        routed = defaultdict[int, list[int]](list)
+        for i, (row, *_) in enumerate(self._items):
+            if i not in self._results and i not in self._refusals:
                 routed[partition_for(row.key or None, row.message_id, count)].append(i)
-        await (each(routed, store) if retry else _try_each(routed, store, count))
+        store = partial(self._store_partition, routed)
+        await (each(routed, store) if self._retry else _try_each(routed, store, count))
 
-    try:
-        await call.routed(Action.PUBLISH, topic, store_rest)
-    except ChronosError as error:
-        stored = sorted(results)
-        error.details = error.details | {"stored": stored}
-        if stored:
-            error.details["results"] = [results[index] for index in stored]
-        raise
-    return [results[index] for index in range(len(items))]
+    async def _store_partition(self, routed: dict[int, list[int]], partition: int) -> None:
+        batches = deque(_batches(self._items, routed[partition]))
+        while batches:
+            indices = batches.popleft()
+            if not self._items[indices[0]].is_independent:
+                await self._store_batch(partition, indices)
+                continue
+            if (self._results or self._refusals) and trio.current_time() >= self._break_off_s:
+                raise Overloaded(
+                    f"the independent events took over {_INDEPENDENT_S:g} s; send those again that"
+                    " are neither in details.stored nor in details.refused"
+                )
+            try:
+                await self._store_batch(partition, indices)
+            except (Conflict, InvalidArgument) as error:
+                ids = {i: self._items[i].row.message_id.decode() for i in indices}
+                batches.extendleft(reversed(self._refusals.narrow(ids, error)))
+            await trio.lowlevel.checkpoint()
+
+    async def _store_batch(self, partition: int, indices: list[int]) -> None:
+        call = self._call
+        some = [self._items[i] for i in indices]
+        send = _operation(call, some, self._began_ms)
+        batch = encode_batch([item.row for item in some])
+        acks = check_acks(some[0].acks)
+        count = call.partition_count
+        attempt = partial(send, self._topic, partition, batch, acks=acks, partitions=count)
+        done = await (call.retry(attempt) if self._retry else attempt())
+        for n, (i, item) in enumerate(zip(indices, some, strict=True)):
+            due = None if done.duplicates[n] else _latest_due_ms(item, self._began_ms)
+            placement = done.offsets[n], done.duplicates[n], done.states[n]
+            self._results[i] = Published(item.row.message_id.decode(), partition, *placement, due)
 
 
 async def _try_each(
@@ -278,7 +350,10 @@ def _token(call: Call, items: list[_Item]) -> bytes:
 
 
 def _kind(item: _Item) -> object:
-    return item.acks, item.reuse, item.reuse and item.idempotency_key is None
+    """Return a value that is equal for events that can share a batch."""
+    if item.reuse and item.is_independent:
+        return id(item)  # Its token must not depend on which other events are refused.
+    return item.acks, item.reuse, item.reuse and item.idempotency_key is None, item.is_independent
 
 
 def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
