@@ -1,10 +1,11 @@
 // Typed requests to a cluster: the choice of node, retries, and errors.
-import { setTimeout as sleep } from "node:timers/promises";
+import { Admission } from "./admission.js";
 import { Choice } from "./choice.js";
 import { ChronosError, isRetryable, type ErrorCode } from "./errors.js";
 import { parseResponse, stringify } from "./json.js";
 import type { Exchange, Link, Reply } from "./link.js";
 import type { components, paths } from "./openapi.js";
+import { clearTimeout, performance, setTimeout, sleep } from "./timers.js";
 import { isRecord, objectName, shown } from "./values.js";
 
 export type Schemas = components["schemas"];
@@ -32,13 +33,27 @@ interface Request<R extends Route> {
   body?: Body<R> | string;
   /** See `Exchange`. */
   dedicated?: boolean;
-  /**
-   * If no response arrives in this time, later requests go to the next node. This request keeps
-   * waiting.
-   */
-  patienceMs?: number;
+  onSent?: () => void;
+  slow?: Slow;
   signal?: AbortSignal;
 }
+
+/** If no response arrives in time, later requests go to the next node. This one keeps waiting. */
+export interface Slow {
+  afterMs: number;
+  notify(): void;
+}
+
+interface Retry {
+  /** Whether to try again after a retryable error. */
+  allow?: (error: ChronosError) => boolean;
+  timeoutMs?: number;
+  /** Where each attempt waits for its turn: by default among the client's calls; if null, nowhere. */
+  admission?: Admission | null;
+}
+
+/** The most open requests for a client's calls, other than publishes. */
+const CALLS_MAX = 32;
 
 /**
  * The longest wait for one attempt. A node retries for 10 s before it responds with an error, so
@@ -59,6 +74,7 @@ export class Api {
   isProxied = false;
   readonly #links: readonly Link[];
   readonly #choice: Choice;
+  readonly #calls = new Admission(CALLS_MAX);
   /** The feature level in the latest response; undefined until a node has responded. */
   #level: number | undefined;
   #isClosed = false;
@@ -81,24 +97,30 @@ export class Api {
     return (this.#level ?? 0) >= 4;
   }
 
-  /** Make a request that is safe to repeat. */
-  call<R extends Route>(route: R, request: Request<R>): Promise<Result<R>> {
-    return this.retry((attemptMs) => this.once(route, request, attemptMs));
+  /** Whether the cluster has feature level 7: independent events, and extensions with a wait. */
+  get hasLevel7(): boolean {
+    return (this.#level ?? 0) >= 7;
   }
 
-  /** Repeat an attempt after retryable errors that `allow` accepts, for up to `timeoutMs`. */
+  /** Make a request that is safe to repeat. */
+  call<R extends Route>(route: R, request: Request<R>, retry?: Retry): Promise<Result<R>> {
+    return this.retry((attemptMs) => this.once(route, request, attemptMs), retry);
+  }
+
+  /** Repeat an attempt after retryable errors, for up to `timeoutMs`. */
   async retry<T>(
     attempt: (attemptMs: number) => Promise<T>,
-    allow: (error: ChronosError) => boolean = () => true,
-    timeoutMs = this.timeoutMs,
+    { allow = () => true, timeoutMs = this.timeoutMs, admission = this.#calls }: Retry = {},
   ): Promise<T> {
-    const deadline = performance.now() + timeoutMs;
-    const leftMs = () => Math.max(1, Math.ceil(deadline - performance.now()));
+    admission?.checkRoom();
+    const deadline = { at: performance.now() + timeoutMs };
+    const leftMs = () => Math.max(1, Math.ceil(deadline.at - performance.now()));
     // Leave time for another node, if this one is silent.
     const attemptMs = Math.min(ATTEMPT_MS, Math.ceil(timeoutMs / Math.min(this.nodes, 2)));
+    const send = () => attempt(Math.min(attemptMs, leftMs()));
     for (let failures = 0; ; failures++) {
       try {
-        return await attempt(Math.min(attemptMs, leftMs()));
+        return await (admission ? admission.run(send, deadline) : send());
       } catch (error) {
         const pauseMs = backoffMs(failures);
         if (!isRetryable(error) || !allow(error) || leftMs() <= 2 * pauseMs) throw error;
@@ -121,7 +143,12 @@ export class Api {
       if (this.nodes === 1) link.redial();
       this.#choice.leave(index);
     };
-    const timer = request.patienceMs ? setTimeout(moveOn, request.patienceMs) : undefined;
+    const { slow } = request;
+    const onSlow = () => {
+      moveOn();
+      slow?.notify();
+    };
+    const timer = slow && setTimeout(onSlow, slow.afterMs);
     try {
       const reply = await link.exchange(encode(route, request), timeoutMs);
       const result = decode(link, reply, this.#level !== undefined) as Result<R>;
@@ -181,6 +208,7 @@ function encode<R extends Route>(route: R, request: Request<R>): Exchange {
     body: typeof body === "object" ? stringify("the request", body) : body,
     dedicated,
     signal: request.signal,
+    onSent: request.onSent,
   };
 }
 

@@ -1,5 +1,6 @@
 // The choice of the node that gets a client's requests.
-import { afterIdle, type Link } from "./link.js";
+import type { Link } from "./link.js";
+import { afterIdle, performance } from "./timers.js";
 
 /** How long requests wait for a probe, unless the node is known to be slower. */
 const PROBE_WAIT_MS = 500;

@@ -2,6 +2,7 @@ import { Api } from "./api.js";
 import { Client } from "./client.js";
 import { ChronosError, invalid } from "./errors.js";
 import { Link, type TlsOptions } from "./link.js";
+import { clearTimeout, setTimeout } from "./timers.js";
 import { checkFields, text, timerMs, type Duration } from "./values.js";
 
 /** A sole URL may be a balancer's. It is tried up to this often, if it hangs up or hangs this long. */
@@ -59,10 +60,12 @@ async function logIn(api: Api): Promise<void> {
   let unreached = 0;
   const identity = await api.retry(
     (attemptMs) => firstAnswer((signal) => api.once("GET /whoami", { signal }, attemptMs), tries),
-    (error) => {
-      // A node that responds with an error may still be starting, so keep trying.
-      unreached = error.status === undefined ? unreached + 1 : 0;
-      return unreached < api.nodes;
+    {
+      allow: (error) => {
+        // A node that responds with an error may still be starting, so keep trying.
+        unreached = error.status === undefined ? unreached + 1 : 0;
+        return unreached < api.nodes;
+      },
     },
   );
   if (identity.login_required && identity.user === null) {

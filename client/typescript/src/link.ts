@@ -5,6 +5,7 @@ import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 import { patientLookup } from "./names.js";
+import { afterIdle, performance } from "./timers.js";
 
 /** The authority to trust, and a client certificate. The values are contents, not file names. */
 export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key" | "passphrase" | "pfx">;
@@ -15,11 +16,13 @@ export interface Exchange {
   target: string;
   body: string | undefined;
   /**
-   * Whether the request gets a connection outside the shared pool, so that it neither waits for one
-   * nor makes others wait.
+   * Whether the request gets a connection outside the shared pool. An ack then finds an open one
+   * there, and leaves before the next call can block the event loop.
    */
   dedicated: boolean;
   signal: AbortSignal | undefined;
+  /** Called when the request has left the process. */
+  onSent?: () => void;
 }
 
 export interface Reply {
@@ -33,7 +36,6 @@ export interface Reply {
   isProxied: boolean;
 }
 
-const SHARED_CONNECTIONS = 32;
 /** Below a node's default `http_idle_timeout`. */
 const IDLE_MS = 60_000;
 /** After this long without traffic, as in a frozen process, a NAT may have forgotten a connection. */
@@ -42,8 +44,6 @@ const STALE_MS = 10_000;
 const REDIAL_MS = 1000;
 /** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
-/** A timer that is this late shows that the event loop was blocked. */
-const BLOCKED_MS = 100;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
 /** A node's `Server` header contains this, if it sends one. Any other value reveals a proxy. */
 const NODE_SERVER = "hypercorn";
@@ -73,7 +73,7 @@ export class Link {
       throw invalid(`tls is given, but ${this.name} is not encrypted; write https://`);
     }
     const options = { keepAlive: true, timeout: IDLE_MS, secureContext: tls && tlsContext(tls) };
-    this.#shared = new this.#protocol.Agent({ ...options, maxSockets: SHARED_CONNECTIONS });
+    this.#shared = new this.#protocol.Agent(options);
     this.#dedicated = new this.#protocol.Agent(options);
   }
 
@@ -83,7 +83,7 @@ export class Link {
 
   /** Return the response, whatever its status, or throw a retryable error if there is none. */
   exchange(
-    { method, target, body, dedicated, signal }: Exchange,
+    { method, target, body, dedicated, signal, onSent }: Exchange,
     timeoutMs: number,
   ): Promise<Reply> {
     if (Date.now() - this.#usedAt >= STALE_MS) this.#dropIdle();
@@ -133,7 +133,7 @@ export class Link {
         });
       });
       if (signal?.aborted) abort();
-      else request.end(body);
+      else request.end(body, onSent);
     });
   }
 
@@ -154,19 +154,6 @@ export class Link {
     this.#shared.destroy();
     this.#dedicated.destroy();
   }
-}
-
-/**
- * Call `expire` after `ms`, and return a function that cancels that. If the event loop was blocked,
- * wait a little longer, so that a response that has already arrived is read first.
- */
-export function afterIdle(ms: number, expire: () => void): () => void {
-  const dueAt = performance.now() + ms;
-  let timer = setTimeout(() => {
-    if (performance.now() - dueAt < BLOCKED_MS) expire();
-    else timer = setTimeout(expire, Math.min(ms, 1000));
-  }, ms);
-  return () => clearTimeout(timer);
 }
 
 function parseUrl(address: string): URL {

@@ -1,6 +1,7 @@
 // Host name lookups that outlive the request that began them.
 import dns, { type LookupAddress, type LookupOptions } from "node:dns";
 import type { LookupFunction } from "node:net";
+import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 /** The last answer is used once a lookup has taken this long. */
 const PATIENCE_MS = 250;
@@ -26,7 +27,7 @@ export function patientLookup(hasTls = false): LookupFunction {
       const timer = setTimeout(() => known && resolve(known), PATIENCE_MS);
       dns.lookup(host, { ...options, all: true }, (error, found) => {
         clearTimeout(timer);
-        queueMicrotask(() => (running = undefined));
+        void Promise.resolve().then(() => (running = undefined));
         if (error?.code === "ENOTFOUND") deniedAt = Math.min(deniedAt, performance.now());
         else if (!error) deniedAt = Infinity;
         if (!error) resolve((known = found));

@@ -1,10 +1,11 @@
 // Publishing. Calls share requests: the events that queue during one request go into the next.
 import { randomUUID } from "node:crypto";
-import { setImmediate as nextTurn } from "node:timers/promises";
+import { Admission } from "./admission.js";
 import type { Api, Schemas } from "./api.js";
-import { ChronosError, invalid } from "./errors.js";
+import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 import { encodeEvent, withId, type NewEvent, type Published } from "./events.js";
 import { partitionOf } from "./partitioning.js";
+import { nextTurn, performance } from "./timers.js";
 import { checkFields, duration, objectName, shown, type Duration } from "./values.js";
 
 export interface PublishOptions {
@@ -22,7 +23,11 @@ export interface PublishOptions {
 
 interface Entry {
   json: string;
-  options: Omit<PublishOptions, "max_wait"> & { max_wait?: string; idempotency_key?: string };
+  options: Omit<PublishOptions, "max_wait"> & {
+    max_wait?: string;
+    idempotency_key?: string;
+    independent?: true;
+  };
   queuedAt: number;
   resolve(result: Published): void;
   reject(error: unknown): void;
@@ -45,6 +50,8 @@ interface Detours {
   lanes: Map<number, Lane>;
 }
 
+/** The most open requests, over all topics. */
+const REQUESTS_MAX = 32;
 const REQUEST_EVENTS = 1000;
 /** With the events' options, this stays below nginx's default limit of 1 MiB. */
 const REQUEST_BYTES = 900_000;
@@ -55,6 +62,7 @@ const EVENT_FAULTS = ["conflict", "invalid_argument", "too_large"];
 
 export class Publisher {
   readonly #api: Api;
+  readonly #admission = new Admission(REQUESTS_MAX);
   readonly #lanes = new Map<string, Lane>();
   readonly #detours = new Map<string, Detours>();
   #events = 0;
@@ -185,44 +193,55 @@ export class Publisher {
     });
   }
 
-  /**
-   * Send entries until each is resolved or rejected. A refused request is split, so that one bad
-   * event fails no other.
-   */
+  /** Send entries until each is resolved, rejected or in another lane. */
   async #send(lane: Lane, entries: Entry[]): Promise<void> {
     if (lane.partition === undefined) entries = this.#divert(lane.topic, entries);
-    if (entries.length === 0) return;
+    const attempt = (attemptMs: number) => this.#attempt(lane, entries, attemptMs);
     try {
-      await this.#api.retry(async (attemptMs) => {
-        const request = this.#request(lane, entries);
-        try {
-          const { results } = await this.#api.once(
-            "POST /topics/{topic}/batch",
-            request,
-            attemptMs,
-          );
-          results.forEach((result, n) => entries[n]?.resolve(withId(result)));
-        } catch (error) {
-          if (!(error instanceof ChronosError)) throw error;
-          entries = resolveStored(entries, error);
-          const { partitions } = error.details;
-          const isPartial = error.retryable && typeof partitions === "number";
-          if (lane.partition !== undefined && isPartial && error.message.includes("max_pending")) {
-            // The partition is nearly full, so try again with half of the events.
-            lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2)));
-          }
-          if (!isPartial || lane.partition !== undefined) throw error;
-          this.#detour(lane.topic, partitions, entries);
-        }
-      });
+      while (entries.length > 0) await this.#api.retry(attempt, { admission: this.#admission });
     } catch (error) {
       if (!(error instanceof ChronosError)) entries.forEach((entry) => entry.reject(error));
       else if (entries.length > 1 && EVENT_FAULTS.includes(error.code)) {
-        const half = Math.ceil(entries.length / 2);
-        await this.#send(lane, entries.slice(0, half));
-        await this.#send(lane, entries.slice(half));
+        for (const part of this.#isolate(entries, error)) await this.#send(lane, part);
       } else this.#fail(lane, entries, error);
     }
+  }
+
+  /** Make one request, and leave in `entries` only those that are to be sent again. */
+  async #attempt(lane: Lane, entries: Entry[], attemptMs: number): Promise<void> {
+    const request = this.#request(lane, entries);
+    const sent = entries.length;
+    try {
+      const { results } = await this.#api.once("POST /topics/{topic}/batch", request, attemptMs);
+      results.forEach((result, n) => entries[n]?.resolve(withId(result)));
+      entries.length = 0;
+    } catch (error) {
+      if (!(error instanceof ChronosError)) throw error;
+      entries.splice(0, sent, ...settleKnown(entries, error));
+      const { partitions, refused } = error.details;
+      // The error may not concern the rest: a node also breaks off many independent events.
+      if (entries.length < sent && (refused || entries.every(isIndependent))) return;
+      const isPartial = error.retryable && typeof partitions === "number";
+      if (lane.partition !== undefined && isPartial && error.message.includes("max_pending")) {
+        // The partition is nearly full, so try again with half of the events.
+        lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2)));
+      }
+      if (!isPartial || lane.partition !== undefined) throw error;
+      this.#detour(lane.topic, partitions, entries.splice(0));
+    }
+  }
+
+  /**
+   * Return the requests that replace a refused one, so that a bad event fails no other. The node
+   * finds the bad ones, unless it is too old or the request is too large.
+   */
+  #isolate(entries: Entry[], error: ChronosError): Entry[][] {
+    if (this.#api.hasLevel7 && error.code !== "too_large" && !entries.every(isIndependent)) {
+      for (const { options } of entries) options.independent = true;
+      return [entries];
+    }
+    const half = Math.ceil(entries.length / 2);
+    return [entries.slice(0, half), entries.slice(half)];
   }
 
   #request({ topic }: Lane, entries: Entry[]) {
@@ -259,18 +278,34 @@ function withOptions({ json, options }: Entry): string {
   return fields === "}" ? json : `${json.slice(0, -1)},${fields}`;
 }
 
-/** Resolve the entries that a failed request did store, and return the others. */
-function resolveStored(entries: Entry[], error: ChronosError): Entry[] {
-  const { stored = [], results = [] } = error.details as {
+function isIndependent({ options }: Entry): boolean {
+  return options.independent === true;
+}
+
+/** Settle the entries that a failed request lists as stored or refused, and return the others. */
+function settleKnown(entries: Entry[], error: ChronosError): Entry[] {
+  const {
+    stored = [],
+    results = [],
+    refused = [],
+  } = error.details as {
     stored?: number[];
     results?: Schemas["Published"][];
+    refused?: {
+      index: number;
+      code: ErrorCode;
+      detail: string;
+      details: Record<string, unknown>;
+    }[];
   };
-  const known = new Map(results.map((result, n) => [stored[n], result]));
-  return entries.filter((entry, index) => {
-    const result = known.get(index);
-    if (result) entry.resolve(withId(result));
-    return !result;
-  });
+  const rest = new Map(entries.entries());
+  const take = (index = -1) => (rest.delete(index) ? entries[index] : undefined);
+  results.forEach((result, n) => take(stored[n])?.resolve(withId(result)));
+  for (const { index, code, detail, details } of refused) {
+    const status = code === "conflict" ? 409 : 400;
+    take(index)?.reject(new ChronosError(code, detail, { status, details }));
+  }
+  return [...rest.values()];
 }
 
 function checkOptions(topic: string, options: PublishOptions): void {

@@ -84,7 +84,7 @@ export class Schedules {
     const triggered = await this.#api.retry(
       (attemptMs) =>
         this.#api.once("POST /schedules/{name}/trigger", { path: { name } }, attemptMs),
-      (error) => error.details.sent === false,
+      { allow: (error) => error.details.sent === false },
     );
     return triggered.message_id;
   }

@@ -1,13 +1,10 @@
 // A worker beside other things: in a program that does not watch it, and behind a proxy.
 import assert from "node:assert/strict";
-import { once } from "node:events";
-import http from "node:http";
-import type { AddressInfo } from "node:net";
-import { text } from "node:stream/consumers";
+import type http from "node:http";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ChronosError, Client } from "../src/index.js";
-import { client, fails, gate, given, outcome, setUp, until } from "./support.js";
+import { client, fails, gate, intercept, outcome, setUp, until } from "./support.js";
 
 describe("a worker", () => {
   it("only reports a hanging call, unless the program uses `closed`", async (t) => {
@@ -87,30 +84,4 @@ async function proxy(headers: http.OutgoingHttpHeaders) {
     return [504, ""];
   });
   return { url, waitsMs };
-}
-
-/** Start a proxy that passes a request on unless `respond` answers it. Return its URL. */
-async function intercept(
-  headers: http.OutgoingHttpHeaders,
-  respond: (path: string, body: string) => Promise<[status: number, body: string] | undefined>,
-) {
-  async function serve(request: http.IncomingMessage, response: http.ServerResponse) {
-    const body = await text(request);
-    const own = await respond(String(request.url), body);
-    if (own) {
-      response.writeHead(own[0], headers).end(own[1]);
-      return;
-    }
-    const options = { method: request.method, headers: { "content-type": "application/json" } };
-    const answer = await fetch(given("URL") + String(request.url), {
-      ...options,
-      body: body || null,
-    });
-    const level = { "chronos-feature-level": answer.headers.get("chronos-feature-level") ?? "" };
-    response.writeHead(answer.status, { ...level, ...headers }).end(await answer.text());
-  }
-  const server = http.createServer((request, response) => void serve(request, response));
-  await once(server.listen(0, "127.0.0.1").unref(), "listening");
-  server.on("connection", (socket) => socket.unref());
-  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
 }

@@ -2,7 +2,9 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
+import http from "node:http";
 import net from "node:net";
+import { text } from "node:stream/consumers";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ChronosError, connect } from "../src/index.js";
@@ -130,4 +132,30 @@ export class Cable {
     this.state = "cut";
     for (const socket of this.#sockets) socket.destroy();
   }
+}
+
+/** Start a proxy that passes a request on unless `respond` answers it. Return its URL. */
+export async function intercept(
+  headers: http.OutgoingHttpHeaders,
+  respond: (path: string, body: string) => Promise<[status: number, body: string] | undefined>,
+) {
+  async function serve(request: http.IncomingMessage, response: http.ServerResponse) {
+    const body = await text(request);
+    const own = await respond(String(request.url), body);
+    if (own) {
+      response.writeHead(own[0], headers).end(own[1]);
+      return;
+    }
+    const options = { method: request.method, headers: { "content-type": "application/json" } };
+    const answer = await fetch(given("URL") + String(request.url), {
+      ...options,
+      body: body || null,
+    });
+    const level = { "chronos-feature-level": answer.headers.get("chronos-feature-level") ?? "" };
+    response.writeHead(answer.status, { ...level, ...headers }).end(await answer.text());
+  }
+  const server = http.createServer((request, response) => void serve(request, response));
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  server.on("connection", (socket) => socket.unref());
+  return `http://127.0.0.1:${(server.address() as net.AddressInfo).port}`;
 }

@@ -13,6 +13,8 @@ from tests.process.typescript.toolchain import build, needs_node, tool
 from tests.support.waiting import until
 
 JOBS = 10_000
+#: Three workers have room for more, and so would repeat a job whose lease has ended.
+RUNNING_JOBS = 36
 LONG_LEASE_MS = 8000
 
 
@@ -132,3 +134,27 @@ async def test_all_jobs_finish_and_none_early_while_leaders_and_workers_are_kill
             assert set(fleet.logged("end")) == set(range(JOBS))
             assert min(late_ms for _, late_ms in fleet.lines("start")) >= 0
             assert sum(one.end for one in (await db.group("jobs", "g")).partitions) == JOBS
+
+
+@needs_node
+@pytest.mark.soak
+async def test_a_kill_of_each_node_repeats_no_running_job(tmp_path, nursery):
+    fleet = Fleet(nursery, await build(tmp_path / "built"), "jobs")
+    cluster = HttpCluster(tmp_path / "cluster")
+    async with cluster.running(), connect(cluster.servers, timeout=60) as db:
+        with trio.fail_after(400):
+            await db.create_topic("jobs", partitions=12)
+            await settled(partial(cluster.level, "jobs", lagging=True))
+            for name in FOUNDERS:
+                await fleet.add(cluster.urls(name))
+            for n in range(RUNNING_JOBS):
+                await db.publish("jobs", json={"n": n, "at": 0, "ms": 400_000})
+            await until(lambda: len(fleet.logged("start")) >= RUNNING_JOBS, 400)
+            for victim in FOUNDERS:
+                await cluster.kill(victim)
+                await trio.sleep(10)  # Longer than a failover and `lease_grace`.
+                await cluster.start(victim)
+                await settled(partial(cluster.level, "jobs", lagging=True))
+            assert sorted(fleet.logged("start")) == list(range(RUNNING_JOBS))
+            for process in fleet.processes:
+                process.kill()

@@ -1,6 +1,7 @@
 // Runs the calls of a handler, enforces their timeouts, and decides how each event is settled.
 import { AsyncResource } from "node:async_hooks";
 import { ChronosError } from "../errors.js";
+import { clearTimeout, performance, setTimeout } from "../timers.js";
 import { nackFor, Reject, RetryLater } from "./failures.js";
 import type { Verdict } from "./group.js";
 import { ALONE, type Lease } from "./leases.js";

@@ -2,8 +2,10 @@
 import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
-import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
+import { Admission } from "../admission.js";
+import { ATTEMPT_MS, type Api, type Body, type Schemas, type Slow } from "../api.js";
 import { ChronosError } from "../errors.js";
+import { performance } from "../timers.js";
 import { objectName } from "../values.js";
 import type { Nack } from "./failures.js";
 import type { Report } from "./options.js";
@@ -17,6 +19,14 @@ export interface GroupName {
 /** How a delivery ends. */
 export type Verdict = "ack" | { nack: Nack } | { release: { started: boolean } };
 
+/** The time limits of a renewal. */
+export interface Timing {
+  timeoutMs: number;
+  /** How long the node waits for the partitions' leaders. */
+  leadersMs: number;
+  slow: Slow;
+}
+
 type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mode" | "start">;
 
 /** The node's limit for the events of a pull, and for the receipts of a request. */
@@ -26,6 +36,10 @@ export const RECEIPTS_MAX = 1000;
  * the nodes which responses have arrived.
  */
 const OVERTIME_MS = 3000;
+/** The most open nacks. Each different failure needs its own request. */
+export const NACKS_MAX = 16;
+/** For the requests of which a worker makes only one at a time. */
+const AT_ONCE = { admission: null };
 
 export class Group {
   readonly #api: Api;
@@ -33,6 +47,7 @@ export class Group {
   readonly #name: Schemas["WorkerName"];
   readonly #wait: PullWait;
   readonly #report: Report;
+  readonly #nacks = new Admission(NACKS_MAX);
   readonly #pulls = new AbortController();
   readonly #requests = new AbortController();
   /** The number of the latest pull, and of the latest one whose response has arrived. */
@@ -72,6 +87,11 @@ export class Group {
   /** Whether the nodes track the events that may have killed a worker. */
   get isCooperative(): boolean {
     return this.#api.hasLevel4;
+  }
+
+  /** Whether a renewal says which partitions it could not reach, and applies to the others. */
+  get namesUnreachable(): boolean {
+    return this.#api.hasLevel7;
   }
 
   get nodes(): number {
@@ -117,12 +137,8 @@ export class Group {
     if (this.#serial === this.#received) return;
     const body = { worker: this.#worker, serial: ++this.#serial, received: this.#received };
     const request = { ...this.#common, body, dedicated: true };
-    await this.#api.retry(
-      (attemptMs) =>
-        this.#api.once("POST /topics/{topic}/groups/{group}/leave", request, attemptMs),
-      undefined,
-      OVERTIME_MS,
-    );
+    const retry = { ...AT_ONCE, timeoutMs: OVERTIME_MS };
+    await this.#api.call("POST /topics/{topic}/groups/{group}/leave", request, retry);
   }
 
   /** Fail the open requests, and all later ones. */
@@ -134,37 +150,33 @@ export class Group {
   async claim(receipts: string[]): Promise<void> {
     if (!this.isCooperative) return;
     const request = { ...this.#common, body: { receipts, worker: this.#worker } };
-    await this.#api.call("POST /topics/{topic}/groups/{group}/claim", request);
+    await this.#api.call("POST /topics/{topic}/groups/{group}/claim", request, AT_ONCE);
   }
 
-  /**
-   * Make one attempt to extend leases. If it takes over `patienceMs`, later requests go to the next
-   * node. Return the receipts of the jobs that are to stop.
-   */
-  async extend(receipts: string[], ms: number, patienceMs: number): Promise<string[]> {
-    const body = { receipts, lease: `${ms}ms`, worker: this.#worker };
-    const request = { ...this.#common, body, dedicated: true, patienceMs };
-    const timeoutMs = Math.min(ATTEMPT_MS, ms);
+  /** Make one attempt to extend leases. `stop` has the receipts of the jobs that are to stop. */
+  async extend(receipts: string[], ms: number, timing: Timing): Promise<{ stop?: string[] }> {
+    const wait = this.namesUnreachable ? `${timing.leadersMs}ms` : undefined;
+    const body = { receipts, lease: `${ms}ms`, wait, worker: this.#worker };
+    const request = { ...this.#common, body, dedicated: true, slow: timing.slow };
     const route = "POST /topics/{topic}/groups/{group}/extend";
-    const answer: Schemas["Stopping"] | undefined = await this.#api.once(route, request, timeoutMs);
-    return (answer as Partial<typeof answer> | undefined)?.stop ?? [];
+    return { ...(await this.#api.once(route, request, timing.timeoutMs)) }; // A 204 has no body.
   }
 
-  settle(receipts: string[], verdict: Verdict): Promise<undefined> {
-    const common = this.#common;
+  /** Send a verdict. `onSent` is called for each attempt. */
+  settle(receipts: string[], verdict: Verdict, onSent: () => void): Promise<undefined> {
+    const common = { ...this.#common, onSent };
     if (verdict === "ack") {
-      return this.#api.call("POST /topics/{topic}/groups/{group}/ack", {
-        ...common,
-        body: { receipts },
-      });
+      const request = { ...common, body: { receipts } };
+      return this.#api.call("POST /topics/{topic}/groups/{group}/ack", request, AT_ONCE);
     }
     const own = { receipts, worker: this.#worker };
     if ("nack" in verdict) {
-      const body = { ...own, ...verdict.nack };
-      return this.#api.call("POST /topics/{topic}/groups/{group}/nack", { ...common, body });
+      const request = { ...common, body: { ...own, ...verdict.nack } };
+      const retry = { admission: this.#nacks };
+      return this.#api.call("POST /topics/{topic}/groups/{group}/nack", request, retry);
     }
-    const body = { ...own, ...verdict.release };
-    return this.#api.call("POST /topics/{topic}/groups/{group}/release", { ...common, body });
+    const request = { ...common, body: { ...own, ...verdict.release } };
+    return this.#api.call("POST /topics/{topic}/groups/{group}/release", request, AT_ONCE);
   }
 }
 

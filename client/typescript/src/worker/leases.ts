@@ -1,9 +1,11 @@
-// The events that a worker holds, and the renewal of their leases.
-import { ATTEMPT_MS, type Schemas } from "../api.js";
+// The events that a worker holds, and the end of their leases.
+import type { Schemas } from "../api.js";
 import { decodeContent } from "../content.js";
-import { ChronosError, isRetryable } from "../errors.js";
+import { ChronosError } from "../errors.js";
 import { withId, type Delivery } from "../events.js";
-import { lostReceipts, RECEIPTS_MAX, type Group } from "./group.js";
+import { clearInterval, performance, setInterval } from "../timers.js";
+import type { Group } from "./group.js";
+import { Renewals, term } from "./renewals.js";
 
 export interface Lease {
   readonly event: Delivery;
@@ -27,42 +29,40 @@ export interface Lease {
   excusedUntil?: number;
   /** Whether its job is to stop. */
   isStopping?: boolean;
+  /** Whether its call has succeeded, and a loss of the lease would still have to be reported. */
+  awaitsAck?: boolean;
 }
 
 export const ALONE = 2;
 /** Older nodes do not track suspects. With them, an event counts as one from this attempt on. */
 const SUSPECT_ATTEMPT = 3;
-const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
-/**
- * The longest time between renewals. A new leader withholds an event only for its `lease_grace`,
- * and a renewal must arrive in that time to keep the lease. Its response also tells of a stop,
- * which must reach the handler within a second.
- */
-const RENEWAL_MS_MAX = 600;
-/** After a renewal has taken this long, the next one goes to another node. */
-const PATIENCE_MS_MAX = 750;
 /** A delivery that is older than this when it is read is claimed before it starts. */
 const STALE_MS = 1000;
 /** A shorter suspend of the machine is ignored. */
 const SUSPEND_MS = 250;
+const RAN_OUT = "it ran out; no node renewed it in time, or the event loop was blocked";
 
 export class Leases {
   readonly #group: Group;
   readonly #onLost: (lease: Lease, error: ChronosError) => void;
-  readonly #onStop: (lease: Lease) => void;
+  readonly #renewals: Renewals;
   readonly #held = new Map<string, Lease>();
   /** The leases whose ack or nack no node has confirmed yet, by receipt. */
   readonly #finished = new Map<string, Lease>();
   #timer: NodeJS.Timeout | undefined;
   #tickMs = Infinity;
+  #tickedAt = 0;
 
   constructor(
     group: Group,
     onLost: (lease: Lease, error: ChronosError) => void,
     onStop: (lease: Lease) => void,
   ) {
-    this.#onStop = onStop;
+    this.#renewals = new Renewals(group, {
+      onLost: (lease, why) => this.#lose(lease, why),
+      onStop,
+    });
     this.#group = group;
     this.#onLost = onLost;
   }
@@ -132,8 +132,20 @@ export class Leases {
    */
   check(lease: Lease): boolean {
     if (performance.now() < lease.endsAt) return this.#isHeld(lease);
-    this.#lose(lease, "it ran out; no node renewed it in time, or the event loop was blocked");
+    this.#lose(lease, RAN_OUT);
     return false;
+  }
+
+  /**
+   * Report the leases that had run out at a time when their acks had not arrived. A node accepts a
+   * late ack without comment, although another worker may have repeated the job.
+   */
+  checkAcks(leases: Iterable<Lease>, at = performance.now()): void {
+    for (const lease of leases) {
+      if (!lease.awaitsAck || at < lease.endsAt) continue;
+      lease.awaitsAck = false;
+      this.#onLost(lease, lostError(RAN_OUT));
+    }
   }
 
   close(): void {
@@ -153,85 +165,26 @@ export class Leases {
     this.#timer = setInterval(() => this.#tick(), this.#tickMs);
   }
 
-  /**
-   * Renew the leases that are due, with separate requests per partition, so that one without a
-   * leader delays no other.
-   */
+  /** Report the leases that have run out, and renew the others. */
   #tick(): void {
     if (this.#held.size + this.#finished.size === 0) this.close();
     const live = [...this.#held.values()].filter(
       (lease) => performance.now() < (lease.excusedUntil ?? 0) || this.check(lease),
     );
-    const due = new Map<number, Lease[]>();
-    for (const lease of [...live, ...this.#finished.values()]) {
-      const { partition } = lease.event;
-      if (performance.now() >= lease.renewAt) {
-        if (!due.has(partition)) due.set(partition, []);
-        due.get(partition)?.push(lease);
-      }
-    }
-    for (const leases of due.values()) {
-      while (leases.length > 0) void this.#renew(leases.splice(0, RECEIPTS_MAX));
-    }
-  }
-
-  /**
-   * Make one attempt to renew leases. If it fails or is slow, a later tick makes another while
-   * there is time.
-   */
-  async #renew(leases: Lease[]): Promise<void> {
-    const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
-    const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
-    const sentAt = performance.now();
-    for (const lease of leases) lease.renewAt = sentAt + Math.min(ms / 5, RENEWAL_MS_MAX);
-    let lost = new Set<string>();
-    let stopping: string[];
-    let why =
-      "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
-    try {
-      stopping = await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, PATIENCE_MS_MAX));
-    } catch (error) {
-      if (isRetryable(error)) {
-        const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
-        // While the nodes refuse connections or report no leader, no other worker can get the
-        // event, so its call may go on. A TCP proxy refuses by hanging up. Only silence suggests
-        // that this worker is the one that is cut off.
-        const isOutage = error.code === "connection_lost" || error.status !== undefined;
-        for (const lease of leases) {
-          lease.renewAt = Math.min(lease.renewAt, retryAt);
-          if (isOutage) lease.excusedUntil = performance.now() + Math.max(ms, ATTEMPT_MS);
-        }
-        return;
-      }
-      lost = new Set(lostReceipts(error) ?? sent.keys());
-      if (!lostReceipts(error)) why = `its renewal was refused: ${String(error)}`;
-      stopping = (error instanceof ChronosError && (error.details.stop as string[])) || [];
-    }
-    for (const lease of stopping.map((receipt) => sent.get(receipt))) {
-      if (!lease || lease.isStopping) continue;
-      lease.isStopping = true;
-      this.#onStop(lease);
-    }
-    for (const [receipt, lease] of sent) {
-      if (receipt !== lease.receipt) continue;
-      if (lost.has(receipt)) this.#lose(lease, why);
-      else if (sentAt + ms > lease.endsAt) Object.assign(lease, term(sentAt, ms));
-    }
+    // If the event loop was blocked since the last tick, an ack's response may still be unread.
+    this.checkAcks(this.#finished.values(), this.#tickedAt);
+    this.#tickedAt = performance.now();
+    this.#renewals.sendDue([...live, ...this.#finished.values()]);
   }
 
   #lose(lease: Lease, why: string): void {
-    if (!this.drop(lease)) return;
-    const message = `the lease was lost, so the event may be delivered again: ${why}`;
-    this.#onLost(lease, new ChronosError("lease_lost", message));
+    if (this.drop(lease)) this.#onLost(lease, lostError(why));
   }
 }
 
-/**
- * Return when to renew a lease that begins at `from`, and when it ends. At least two thirds of it
- * are left for the renewal.
- */
-function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
-  return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
+function lostError(why: string): ChronosError {
+  const message = `the lease was lost, so the event may be delivered again: ${why}`;
+  return new ChronosError("lease_lost", message);
 }
 
 /**

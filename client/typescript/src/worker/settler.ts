@@ -1,7 +1,7 @@
 // Sends acks, nacks and releases in the background. Equal verdicts share requests.
-import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { ChronosError, isRetryable } from "../errors.js";
-import { lostReceipts, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
+import { nextTurn, performance, sleep } from "../timers.js";
+import { lostReceipts, NACKS_MAX, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
 import type { Lease, Leases } from "./leases.js";
 import type { Report } from "./options.js";
 
@@ -11,11 +11,6 @@ import type { Report } from "./options.js";
  */
 const ACK_DELAY_MS = 20;
 const UNSETTLED_MAX = 2 * RECEIPTS_MAX;
-/**
- * The most requests at once. Each different failure needs its own, and they must leave connections
- * for acks and publishes.
- */
-const REQUESTS_MAX = 16;
 
 export class Settler {
   /** The number of leases whose verdict is not yet sent, or not yet confirmed. */
@@ -36,12 +31,14 @@ export class Settler {
 
   /** Whether the worker should take on no more events until some verdicts are sent. */
   get isBehind(): boolean {
-    return this.unsettled >= UNSETTLED_MAX || this.#queues.size >= REQUESTS_MAX;
+    return this.unsettled >= UNSETTLED_MAX || this.#queues.size >= NACKS_MAX;
   }
 
   /** Queue a verdict for a lease. If the lease has ended, only an ack is still sent. */
   add(lease: Lease, verdict: Verdict): void {
-    if (!this.#leases.drop(lease) && verdict !== "ack") return;
+    const wasHeld = this.#leases.drop(lease);
+    if (!wasHeld && verdict !== "ack") return;
+    lease.awaitsAck = wasHeld && verdict === "ack";
     // A released event may come back with the same receipt, and must then start.
     if (verdict === "ack" || "nack" in verdict) this.#leases.keepFinished(lease);
     const name = JSON.stringify(verdict);
@@ -64,7 +61,7 @@ export class Settler {
       const leases = queue.splice(0, RECEIPTS_MAX);
       const receipts = leases.map(({ receipt }) => receipt);
       try {
-        await this.#group.settle(receipts, verdict);
+        await this.#group.settle(receipts, verdict, () => this.#leases.checkAcks(leases));
       } catch (error) {
         // Keep trying until the worker stops. Only the nodes know whether the verdict comes too
         // late.

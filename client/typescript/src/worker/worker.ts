@@ -1,7 +1,7 @@
 // A worker's loop: when to pull, when to start calls, and how to stop.
-import { setImmediate as nextTurn } from "node:timers/promises";
 import { backoffMs, type Api } from "../api.js";
 import { ChronosError, isRetryable } from "../errors.js";
+import { clearTimeout, nextTurn, performance, setTimeout } from "../timers.js";
 import { Calls } from "./calls.js";
 import { Group, lostReceipts, RECEIPTS_MAX, type GroupName, type Verdict } from "./group.js";
 import { ALONE, Leases, uncountedMs, wasSuspended, type Lease } from "./leases.js";

@@ -8,6 +8,7 @@ interface Given {
   http: string;
   topic: string;
   publish?: { id: string; key?: string; replace?: boolean; after?: string }[];
+  cancel?: number;
   concurrency: number;
   mode: "shared" | "keyed" | null;
   timeout: number;
@@ -19,6 +20,7 @@ interface Job {
   block?: number;
   sleep?: number;
   until?: string;
+  every?: number;
   then?: "crash" | "hang" | "fail" | "panic" | "reject";
 }
 
@@ -33,7 +35,8 @@ async function handle({ id, attempt, json: job }: Delivery<Job>): Promise<void> 
   if (job.tenant) tenant.enterWith(job.tenant);
   if (job.block) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, job.block * 1000);
   if (job.sleep) await sleep(job.sleep * 1000);
-  while (job.until && !existsSync(job.until)) await sleep(20, undefined, { ref: false });
+  const everyMs = (job.every ?? 0.02) * 1000;
+  while (job.until && !existsSync(job.until)) await sleep(everyMs, undefined, { ref: false });
   if (job.then === "crash") process.kill(process.pid, "SIGKILL");
   if (job.then === "hang") await new Promise(() => undefined);
   if (job.then === "fail") throw new Error("as asked");
@@ -43,15 +46,18 @@ async function handle({ id, attempt, json: job }: Delivery<Job>): Promise<void> 
   say("end", id);
 }
 
-async function main({ http, topic, publish, concurrency, mode, timeout, grace }: Given) {
+async function main({ http, topic, publish, cancel, concurrency, mode, timeout, grace }: Given) {
   const db = await connect(`http://${http}`, { timeout: "60s" });
   if (publish) {
+    const ids = Array.from({ length: cancel ?? 0 }, (_, n) => String(n));
+    const cancels = ids.map(async (id) => say(await db.cancel(topic, id, { key: id }), id));
     for (const { replace, ...event } of publish) {
       db.publish(topic, { ...event, json: {} }, { replace }).then(
         () => say("published", event.id),
         () => say("refused", event.id),
       );
     }
+    await Promise.all(cancels);
     return db.close();
   }
   process.once("SIGTERM", () => void db.close({ grace: `${grace}s` }));

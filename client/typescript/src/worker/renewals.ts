@@ -1,0 +1,154 @@
+// Which leases share a renewal, and how many renewals may be open.
+//
+// A worker's leases normally share one request. A partition that a node could not reach moves to
+// another lane until it is renewed again, so that it delays no other.
+import { ATTEMPT_MS } from "../api.js";
+import { ChronosError, isRetryable } from "../errors.js";
+import { performance } from "../timers.js";
+import { lostReceipts, RECEIPTS_MAX, type Group, type Timing } from "./group.js";
+import type { Lease } from "./leases.js";
+
+const EXTENSION_MS_MAX = 12 * 3_600_000;
+/**
+ * The longest time between renewals. A new leader withholds an event only for its `lease_grace`,
+ * and a renewal must arrive in that time to keep the lease. Its response also tells of a stop,
+ * which must reach the handler within a second.
+ */
+const RENEWAL_MS_MAX = 600;
+/** After a renewal has taken this long, a second one goes to another node or connection. */
+const SLOW_MS_MAX = 750;
+const ENDED =
+  "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
+
+/** Older nodes do not say which partition has failed. With them, each has a lane, by its number. */
+type Lane = "healthy" | "troubled" | number;
+
+interface Host {
+  onLost(lease: Lease, why: string): void;
+  onStop(lease: Lease): void;
+}
+
+/** What a node says about a renewal, in its response or in the details of its error. */
+interface Answer {
+  lost?: string[];
+  stop?: string[];
+  unreachable?: number[];
+}
+
+export class Renewals {
+  readonly #group: Group;
+  readonly #host: Host;
+  /** The partitions whose last renewal has failed at a node. */
+  readonly #troubled = new Set<number>();
+  /** Each lane's open renewal. It waits long, so that even a slow node's response counts. */
+  readonly #first = new Map<Lane, { isSlow: boolean }>();
+  /** The lanes with a second renewal beside a slow one. That soon makes way for another try. */
+  readonly #second = new Set<Lane>();
+
+  constructor(group: Group, host: Host) {
+    this.#group = group;
+    this.#host = host;
+  }
+
+  /** Renew all leases of each lane in which one is due. They are then due together. */
+  sendDue(leases: Lease[]): void {
+    const now = performance.now();
+    const lanes = new Map<Lane, Lease[]>();
+    for (const lease of leases) {
+      const lane = this.#laneOf(lease, now);
+      if (!lanes.has(lane)) lanes.set(lane, []);
+      lanes.get(lane)?.push(lease);
+    }
+    for (const [lane, some] of lanes) {
+      const first = this.#first.get(lane);
+      const hasRoom = !first || (first.isSlow && !this.#second.has(lane));
+      if (hasRoom && some.some(({ renewAt }) => renewAt <= now)) void this.#send(lane, some);
+    }
+  }
+
+  #laneOf({ event, endsAt }: Lease, now: number): Lane {
+    const isTroubled = this.#troubled.has(event.partition);
+    if (this.#group.namesUnreachable) return isTroubled ? "troubled" : "healthy";
+    // An older node may wait for one silent leader for longer than the lease lasts.
+    return isTroubled || endsAt - now < event.lease_ms / 2 ? event.partition : "healthy";
+  }
+
+  async #send(lane: Lane, leases: Lease[]): Promise<void> {
+    const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
+    const slowMs = Math.ceil(Math.min(ms / 6, SLOW_MS_MAX));
+    const isSecond = this.#first.has(lane);
+    const state = { isSlow: false };
+    if (isSecond) this.#second.add(lane);
+    else this.#first.set(lane, state);
+    const timeoutMs = isSecond ? 2 * slowMs : Math.min(ATTEMPT_MS, ms);
+    const timing = {
+      timeoutMs,
+      leadersMs: Math.ceil((lane === "healthy" ? slowMs : timeoutMs) * (2 / 3)),
+      slow: { afterMs: slowMs, notify: () => (state.isSlow = true) },
+    };
+    const requests = [];
+    while (leases.length > 0) {
+      requests.push(this.#renew(leases.splice(0, RECEIPTS_MAX), ms, timing));
+    }
+    await Promise.all(requests);
+    (isSecond ? this.#second : this.#first).delete(lane);
+  }
+
+  /** Make one attempt to renew leases. If it fails, they stay due. */
+  async #renew(leases: Lease[], ms: number, timing: Timing): Promise<void> {
+    const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
+    const sentAt = performance.now();
+    let answer: Answer;
+    let why = ENDED;
+    try {
+      answer = await this.#group.extend([...sent.keys()], ms, timing);
+    } catch (error) {
+      if (error instanceof ChronosError && lostReceipts(error)) answer = error.details;
+      else if (!isRetryable(error)) {
+        answer = { lost: [...sent.keys()] };
+        why = `its renewal was refused: ${String(error)}`;
+      } else if (error.code === "connection_lost" || error.status === undefined) {
+        // A TCP proxy refuses by hanging up. Only silence suggests that this worker is cut off.
+        if (error.code === "connection_lost") for (const lease of leases) excuse(lease, ms);
+        return;
+      } else answer = { unreachable: leases.map(({ event }) => event.partition), ...error.details };
+    }
+    const lost = new Set(answer.lost);
+    const stopping = new Set(answer.stop);
+    const unreachable = new Set(answer.unreachable);
+    for (const [receipt, lease] of sent) {
+      const { partition } = lease.event;
+      if (unreachable.has(partition)) {
+        this.#troubled.add(partition);
+        excuse(lease, ms);
+        continue;
+      }
+      this.#troubled.delete(partition);
+      if (stopping.has(receipt) && !lease.isStopping) {
+        lease.isStopping = true;
+        this.#host.onStop(lease);
+      }
+      if (receipt !== lease.receipt) continue;
+      const { renewAt, endsAt } = term(sentAt, ms);
+      lease.renewAt = Math.max(lease.renewAt, renewAt);
+      if (lost.has(receipt)) this.#host.onLost(lease, why);
+      else lease.endsAt = Math.max(lease.endsAt, endsAt);
+    }
+  }
+}
+
+/**
+ * Let a call go on for a while without its lease. While the nodes refuse connections or report no
+ * leader, no other worker can get the event.
+ */
+function excuse(lease: Lease, ms: number): void {
+  lease.excusedUntil = performance.now() + Math.max(ms, ATTEMPT_MS);
+}
+
+/**
+ * Return when to renew a lease that begins at `from`, and when it ends. At least two thirds of it
+ * are left for the renewal.
+ */
+export function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
+  return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
+}

@@ -1,0 +1,141 @@
+// Many calls, refused events and leases at once, also with nodes below feature level 7.
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { Admission } from "../src/admission.js";
+import type { ChronosError, Delivery } from "../src/index.js";
+import {
+  Cable,
+  client,
+  fails,
+  gate,
+  intercept,
+  numbered,
+  outcome,
+  setUp,
+  until,
+} from "./support.js";
+
+const OLDER = { "chronos-feature-level": "6" };
+
+describe("many calls at once", { concurrency: true }, () => {
+  it("wait in order beyond their timeout, while earlier ones are served", async () => {
+    const admission = new Admission(1);
+    const at = performance.now() + 300;
+    const served: string[] = [];
+    const ids = numbered(30).map(({ id }) => id);
+    await Promise.all(ids.map((id) => admission.run(() => sleep(20, served.push(id)), { at })));
+    assert.deepEqual(served, ids);
+  });
+
+  it("time out if none is served", async () => {
+    const admission = new Admission(1);
+    const call = () => admission.run(() => gate().opened, { at: performance.now() + 10 });
+    void call();
+    await fails(call(), "timeout", /behind earlier ones/);
+  });
+
+  it("hold up neither publishes nor acks", async (t) => {
+    const { db, topic } = await setUp(t);
+    const url = await intercept({}, async (path) => {
+      if (path.includes("/event?")) await gate().opened;
+      return undefined;
+    });
+    const far = await client(t, url);
+    const cancels = numbered(400).map(({ id }) => fails(far.cancel(topic, id), "closed"));
+    await far.publish(topic, { id: "a", json: 1 });
+    far.worker(topic, "g", () => undefined);
+    await outcome(db, topic, "a", "acked");
+    await far.close();
+    await Promise.all(cancels);
+  });
+});
+
+describe("a batch of which half is refused", { concurrency: true }, () => {
+  for (const [cause, bad, replace, headers, most] of [
+    ["a malformed time", { at: "soon" }, false, {}, 2],
+    ["a long delay", { after: "9d" }, false, {}, 5],
+    ["a replacement's long delay", { after: "9d" }, true, {}, 10],
+    ["a long delay at an older node", { after: "9d" }, false, OLDER, 39],
+  ] as const) {
+    it(`takes at most ${most} requests for ${cause}`, async (t) => {
+      const { topic } = await setUp(t, { settings: { max_delay_ms: "1d" } });
+      let requests = 0;
+      const url = await intercept(headers, (path) => {
+        if (path.includes("/batch")) requests++;
+        return Promise.resolve(undefined);
+      });
+      const db = await client(t, url);
+      const calls = numbered(20).map(async (event, n) => {
+        const call = db.publish(topic, n % 2 ? { ...event, ...bad } : event, { replace });
+        if (n % 2) assert.equal((await fails(call, "invalid_argument")).status, 400);
+        else assert.equal((await call).offset, n / 2);
+      });
+      await Promise.all(calls);
+      assert(requests <= most, `${requests} requests`);
+    });
+  }
+});
+
+describe("a worker's leases", { concurrency: true }, () => {
+  for (const [node, headers, details] of [
+    ["a node", {}, { unreachable: [0] }],
+    ["an older node", OLDER, {}],
+  ] as const) {
+    it(`share a renewal, except while ${node} cannot reach a partition`, async (t) => {
+      const { db, topic } = await setUp(t, { partitions: 3 });
+      await db.publishMany(topic, numbered(12));
+      let isDown = false;
+      const renewed = new Set<string>();
+      const url = await intercept(headers, (path, body) => {
+        const partitions = path.endsWith("/extend") ? partitionsOf(body) : "";
+        const problem = { code: "overloaded", detail: "no leader", retryable: true, details };
+        renewed.add(partitions);
+        const isRefused = isDown && partitions.includes("0");
+        return Promise.resolve(isRefused ? [503, JSON.stringify(problem)] : undefined);
+      });
+      const { open, opened } = gate();
+      (await client(t, url)).worker(topic, "g", () => opened, { concurrency: 12 });
+      await until(() => renewed.has("012"));
+      isDown = true;
+      renewed.clear();
+      await until(() => renewed.has("0") && renewed.has("12"));
+      isDown = false;
+      renewed.clear();
+      await until(() => renewed.has("012"));
+      open();
+    });
+  }
+
+  it("survive if an older node is silent about another partition", async (t) => {
+    const { db, topic } = await setUp(t, { partitions: 3, settings: { ack_timeout_ms: 10_000 } });
+    await db.publishMany(topic, numbered(12));
+    const { open, opened } = gate();
+    const url = await intercept(OLDER, async (path, body) => {
+      if (path.endsWith("/extend") && partitionsOf(body).includes("0")) await opened;
+      return undefined;
+    });
+    const lost = new Set<number | undefined>();
+    const onError = (_: unknown, event?: Delivery) => lost.add(event?.partition);
+    (await client(t, url)).worker(topic, "g", () => opened, { concurrency: 12, onError });
+    await until(() => lost.size);
+    assert.deepEqual([...lost], [0]);
+    open();
+  });
+
+  it("are reported if they run out while an ack is on its way", async (t) => {
+    const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: 2000 } });
+    await db.publish(topic, { json: 1 });
+    const cable = await Cable.lay();
+    const codes: string[] = [];
+    const onError = (error: unknown) => codes.push((error as ChronosError).code);
+    (await client(t, cable.url)).worker(topic, "g", () => (cable.state = "silent"), { onError });
+    assert.equal(await until(() => codes[0]), "lease_lost");
+  });
+});
+
+/** Return the partitions of a request's receipts, such as "012". Each begins with its partition. */
+function partitionsOf(body: string): string {
+  const { receipts } = JSON.parse(body) as { receipts: string[] };
+  return [...new Set(receipts.map((one) => Buffer.from(one, "base64url")[0]))].sort().join("");
+}
