@@ -7,10 +7,12 @@ import signal
 import sys
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from pathlib import Path
 
-from chronosdb.client import ChronosError, Reject, Worker, connect
+from chronosdb.client import ChronosError, Reject, Worker, connect, sync
 
 tenant = ContextVar("tenant", default=None)
 turns = defaultdict(asyncio.Lock)
@@ -34,7 +36,7 @@ def pauses(event):
     time.sleep(job.get("block", 0))
     yield job.get("sleep", 0)
     while not Path(job.get("until", "/")).exists():
-        yield 0.02
+        yield job.get("every", 0.02)
     match job.get("then"):
         case "crash":
             signal.raise_signal(signal.SIGKILL)
@@ -59,21 +61,57 @@ def in_thread(event):
         time.sleep(seconds)
 
 
-async def publish(db, topic, event):
-    name = event.pop("id")
+@contextmanager
+def reporting(name):
     try:
-        async with turns[event["key"]]:  # Publishes of different tasks have no order.
-            await db.publish(topic, json={}, message_id=name, **event)
+        yield
     except ChronosError:
         say("refused", name)
     else:
         say("published", name)
 
 
+async def publish(db, topic, event):
+    name = event.pop("id")
+    with reporting(name):
+        async with turns[event["key"]]:  # Publishes of different tasks have no order.
+            await db.publish(topic, json={}, message_id=name, **event)
+
+
+async def cancel(db, topic, name):
+    say((await db.cancel(topic, name, key=name)).outcome, name)
+
+
+def call_in_bulk(given):
+    """Use the blocking client from many threads, and through a publisher."""
+    topic = given["topic"]
+    names = [str(number) for number in range(given.get("cancel", 0))]
+    with sync.connect(given["native"], timeout=60) as db, ThreadPoolExecutor(200) as threads:
+        cancels = threads.map(lambda name: db.cancel(topic, name, key=name), names)
+        with db.publisher(topic, linger="1h") as publisher:  # The events are to be one batch.
+            sent = {}
+            for event in given["publish"]:
+                name = event.pop("id")
+                sent[name] = publisher.send(json={}, message_id=name, **event)
+            with suppress(ChronosError):
+                publisher.flush()
+            for name, handle in sent.items():
+                with reporting(name):
+                    handle.result()
+        for name, result in zip(names, cancels, strict=True):
+            say(result.outcome, name)
+
+
 async def main(kind, given):
+    if kind == "def" and given.get("bulk"):
+        await asyncio.to_thread(call_in_bulk, given)
+        return
     async with connect(given["native"], timeout=60) as db:
         if "publish" in given:
-            await asyncio.gather(*(publish(db, given["topic"], one) for one in given["publish"]))
+            await asyncio.gather(
+                *(cancel(db, given["topic"], str(n)) for n in range(given.get("cancel", 0))),
+                *(publish(db, given["topic"], one) for one in given["publish"]),
+            )
             return
         worker = Worker(grace=given["grace"])
         options = {name: given[name] for name in ("concurrency", "mode", "timeout")}

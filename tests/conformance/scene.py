@@ -52,10 +52,10 @@ class Scene:
     def open_gate(self):
         self._gate.touch()
 
-    async def publish(self, jobs, key=None):
+    async def publish(self, jobs, key=None, **fields):
         """Publish jobs by id. The default key is the id."""
         events = [
-            Event(payload=self.payload(name, job), message_id=name, key=key or name)
+            Event(payload=self.payload(name, job), message_id=name, key=key or name, **fields)
             for name, job in jobs.items()
         ]
         await self.db.publish_many(self.topic, events)
