@@ -60,7 +60,17 @@ def send_a_row(dsn, topic, within_s=60):
         until(lambda: not table.backlog().waiting, within_s)
 
 
-@pytest.mark.parametrize("statement", [b"SHOW", soak(b"DELETE")], ids=["idle", "in its turn"])
+def test_a_connection_that_goes_silent_between_polls_is_replaced_at_once(
+    start, address, postgresql, name
+):
+    relay = start(address.dsn)
+    address.silence_at = b"SHOW"
+    until(lambda: address.silence_at is None)
+    send_a_row(postgresql, name, within_s=10)
+    assert "the outbox relay reconnects: PostgreSQL has not answered" in relay.output
+
+
+@pytest.mark.parametrize("statement", [b"LIMIT 1", soak(b"DELETE")], ids=["poll", "in its turn"])
 def test_a_silent_connection_delays_a_row_by_less_than_a_minute(
     start, address, postgresql, name, statement
 ):

@@ -13,7 +13,9 @@ from chronosdb.contrib.outbox.sql import Rows, Sql, adapt
 
 _MIN_S: Final = 15.0
 _MAX_S: Final = 600.0
-_CHECK_S: Final = 1.0
+#: The limit of a statement that reads no table, and so waits for no lock and no disk.
+_BRIEF_S: Final = 1.0
+_CHECK_S: Final = 0.25
 
 
 class Deadline:
@@ -41,6 +43,16 @@ class Deadline:
         watch = partial(self._watch, connection)
         with in_background(watch, "chronosdb-outbox-deadline", lambda: _CHECK_S):
             yield replace(sql, execute=partial(self._execute, sql))
+
+    @contextmanager
+    def brief(self) -> Iterator[None]:
+        """Lower the limit during a block whose statements a live server answers at once."""
+        usual_s = self._limit_s
+        self._limit_s = min(usual_s, max(_BRIEF_S, 2 * self._slowest_s))
+        try:
+            yield
+        finally:
+            self._limit_s = usual_s
 
     def _execute(self, sql: Sql, statement: str, values: tuple[object, ...]) -> Rows:
         self._began_s = began_s = now_s()

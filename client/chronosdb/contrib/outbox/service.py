@@ -18,8 +18,8 @@ _RETRY_S: Final = 0.1
 _RETRY_MAX_S: Final = 5.0
 #: The life of a connection. On a primary that has been retired, the table would just look empty.
 _CONNECTION_S: Final = 20.0
-#: How often to ask whether the server has become read-only, which ends the connection early.
-_ROLE_CHECK_S: Final = 1.0
+#: A connection to a read-only server lasts this long.
+_READ_ONLY_S: Final = 1.0
 #: The age of a row that is logged, and the time between two such lines.
 _STALL_S: Final = 60.0
 _STALL_CHECK_S: Final = 5.0
@@ -44,6 +44,7 @@ class Service:
         self._relay = relay
         self._connect = connect
         self._poll_s = poll_ms / 1000
+        self._deadline = Deadline()
         self._failures = 0
         self._has_checked_schemas = False
         self._next_stall_check_s = self._step_began_s = now_s()
@@ -65,11 +66,10 @@ class Service:
 
     def _run(self, pause: Pause) -> None:
         """Relay until told to stop. Outages of either database are logged and waited out."""
-        deadline = Deadline()
         delay_s = 0.0
         while not pause(delay_s):
             try:
-                with self._connect() as connection, deadline.guarding(connection) as sql:
+                with self._connect() as connection, self._deadline.guarding(connection) as sql:
                     delay_s = self._use(Table(sql), pause)
             except Exception as error:  # noqa: BLE001 - each SQL driver has its own classes
                 if pause(0):
@@ -82,8 +82,7 @@ class Service:
 
     def _use(self, table: Table, pause: Pause) -> float:
         """Relay for the life of one connection, and return the seconds until the next step."""
-        end_s = now_s() + _CONNECTION_S
-        role_check_s = now_s() + _ROLE_CHECK_S
+        began_s = now_s()
         if not self._has_checked_schemas and (others := table.namesakes()):
             log.warning(
                 "this relay serves %r, and not the outbox tables %r", table.location(), others
@@ -96,12 +95,20 @@ class Service:
             if self._failures:
                 self._failures = 0
                 log.warning("the outbox relay works again")
-            if now_s() >= role_check_s:
-                role_check_s = now_s() + _ROLE_CHECK_S
-                if table.is_read_only():
-                    return delay_s
-            if now_s() + delay_s >= end_s or pause(delay_s):
+            if now_s() + delay_s >= began_s + _CONNECTION_S or pause(delay_s):
                 return delay_s
+            if delay_s and self._must_reconnect(table, now_s() - began_s):
+                return 0
+
+    def _must_reconnect(self, table: Table, age_s: float) -> bool:
+        """Tell whether an idle connection has gone silent, or leads to a former primary."""
+        try:
+            with self._deadline.brief():
+                return table.is_read_only() and age_s >= _READ_ONLY_S
+        except TimeoutError as error:
+            log.warning("the outbox relay reconnects: %s", error)
+            self._relay.reader.reset()
+            return True
 
     def _warn_if_stalled(self, table: Table) -> None:
         if now_s() < self._next_stall_check_s:
