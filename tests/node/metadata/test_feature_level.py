@@ -1,5 +1,6 @@
 """The feature level rises only when every node supports it. Real versions: `make upgrade-test`."""
 
+from collections import Counter
 from dataclasses import fields, replace
 
 import pytest
@@ -9,9 +10,15 @@ from chronosdb.client import Conflict, Timeout
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.identity import read_identity
 from chronosdb.node.metadata.upgrade import Finalizer
-from chronosdb.raft import LATEST_LEVEL, PutClusterSettings, UpdateTopic
+from chronosdb.raft import (
+    LATEST_LEVEL,
+    TOPIC_SETTINGS,
+    CreateTopic,
+    PutClusterSettings,
+    UpdateTopic,
+)
 from chronosdb.raft.machine.encoding import _OPS
-from chronosdb.raft.machine.features import COMMAND_LEVELS
+from chronosdb.raft.machine.features import COMMAND_LEVELS, required_level
 from chronosdb.wal import DataDir
 from tests.support.feature_levels import NAMES, install, mixed, roll
 from tests.support.in_process import DATA_DIR, broker
@@ -25,6 +32,12 @@ def test_a_new_command_or_argument_needs_a_level():
     base = [command for command, _ in _OPS.values() if command not in COMMAND_LEVELS]
     assert len(base) == 23
     assert sum(len(fields(command)) for command in base) == 51
+
+
+def test_a_new_topic_setting_needs_a_level_that_is_not_released():
+    """A released level never gains a setting. Count a new one under its new level."""
+    commands = [CreateTopic("t", 1, {name: 1}) for name in TOPIC_SETTINGS]
+    assert Counter(map(required_level, commands)) == {0: 12, 2: 24, 3: 1}
 
 
 @pytest.mark.long

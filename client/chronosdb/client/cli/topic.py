@@ -12,10 +12,15 @@ from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.split import split
 from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.common.arguments import ACKS
+from chronosdb.wire import topic_settings
 from chronosdb.wire.limits import MAX_REPLICATION
 
 _REPLICAS: Final = click.IntRange(1, MAX_REPLICATION)
 _Settings: TypeAlias = tuple[tuple[str, int | str], ...]
+#: "\b" keeps click from joining the lines.
+_SETTINGS_HELP: Final = "Settings, with example values:\n\n\b\n" + "\n".join(
+    f"{name}={one.example} ".ljust(22) + one.meaning for name, one in topic_settings.ALL.items()
+)
 
 
 def _parse_setting(text: str) -> tuple[str, int | str]:
@@ -36,7 +41,7 @@ def topic() -> None:
     """Create, update, split, inspect and delete topics."""
 
 
-@topic.command()
+@topic.command(epilog=_SETTINGS_HELP)
 @click.argument("name")
 @click.option(
     "--partitions",
@@ -67,10 +72,7 @@ def topic() -> None:
     metavar="NAME=VALUE",
     multiple=True,
     callback=parsed_by(_parse_setting),
-    help="Override a node default for this topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
-    " backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB,"
-    " max_delay_ms=30d, max_pending=1000000, cleanup=compact, tombstone_ms=1d,"
-    " protected=true. Repeatable.",
+    help="Override a node default for this topic; see the list below. Repeatable.",
 )
 @pass_app
 def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:
@@ -83,7 +85,7 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **safet
     _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
 
 
-@topic.command()
+@topic.command(epilog=_SETTINGS_HELP)
 @click.argument("name")
 @click.option(
     "--set",
@@ -91,9 +93,7 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **safet
     metavar="NAME=VALUE",
     multiple=True,
     callback=parsed_by(_parse_setting),
-    help="Change a setting: retention=30d, retention_bytes=10GB, max_attempts=3, ack_timeout_ms=5m,"
-    " backoff_ms, backoff_max_ms, dedup_window_ms, max_delay_ms, max_pending, replication,"
-    " min_insync, acks=all, protected=true. Repeatable.",
+    help="Change a setting; see the list below. Repeatable.",
 )
 @click.option(
     "--reset", metavar="NAME", multiple=True, help="Reset a setting to its default value."

@@ -12,6 +12,7 @@ from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.raft import ClusterView, CreateTopic, GroupInfo, SortedMap, TopicInfo
 from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
 from chronosdb.raft.machine.sites import count_machines, describe_size, live_sites
+from chronosdb.wire import topic_settings
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.limits import MAX_NAME_CHARS
@@ -74,7 +75,9 @@ def check_bounds(settings: Mapping[str, int]) -> None:
 def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str, int]:
     """Return the value of each setting in a topic that sets only its replication factor."""
     return {
+        **dict.fromkeys(topic_settings.ALL, 0),
         **{name: getattr(defaults.retry, name) for name in GROUP_SETTINGS},
+        "replication": replication,
         "min_insync": default_min_insync(replication),
         "acks": defaults.commit.acks,
         "dedup_window_ms": defaults.commit.dedup_window_ms,
@@ -82,11 +85,7 @@ def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str,
         "max_pending": defaults.commit.max_pending,
         "retention_ms": defaults.retention.ms,
         "retention_bytes": defaults.retention.nbytes,
-        "cleanup": 0,
         "tombstone_ms": defaults.retention.tombstone_ms,
-        "protected": 0,
-        "timestamp_type": 0,
-        "retention_ignores_offsets": 0,
     }
 
 

@@ -12,7 +12,8 @@ from enum import IntEnum
 from typing import Final
 
 from chronosdb.raft.machine import commands
-from chronosdb.raft.machine.settings import KAFKA_SETTINGS, KEY_CONTROLS
+from chronosdb.raft.machine.settings import INERT_SETTINGS, KEY_CONTROLS
+from chronosdb.wire import topic_settings
 
 
 class FeatureLevel(IntEnum):
@@ -61,10 +62,8 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
 
 #: Topic settings added after `BASE`.
 SETTING_LEVELS: Final[Mapping[str, FeatureLevel]] = {
-    "cleanup": FeatureLevel.V2,
-    "tombstone_ms": FeatureLevel.V2,
-    **dict.fromkeys(KAFKA_SETTINGS, FeatureLevel.V2),
-    "protected": FeatureLevel.V3,
+    **{name: FeatureLevel(one.level) for name, one in topic_settings.ALL.items() if one.level},
+    **dict.fromkeys(INERT_SETTINGS, FeatureLevel.V2),
 }
 
 

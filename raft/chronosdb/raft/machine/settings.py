@@ -2,7 +2,7 @@
 
 A setting that is left out takes the node's default, so a default can change without touching
 topics. Every Raft replica validates commands against these bounds, so all releases in a cluster
-must agree on them. Adding a setting therefore needs a new version of the command format.
+must agree on them. Topic settings are declared in `chronosdb.wire.topic_settings`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeAlias
 
 from chronosdb.raft.limits import INTEGER_MAX, REPLICAS_MAX
 from chronosdb.raft.machine.names import quoted
+from chronosdb.wire import topic_settings
 
 Settings: TypeAlias = Mapping[str, int]
 
@@ -24,15 +25,12 @@ class Bounds(NamedTuple):
     high: int = INTEGER_MAX
 
 
+def _bounds(declared: Mapping[str, topic_settings.Setting]) -> dict[str, Bounds]:
+    return {name: Bounds(one.low, one.high or INTEGER_MAX) for name, one in declared.items()}
+
+
 #: Delivery retry settings. A group's value overrides its topic's.
-GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
-    {
-        "ack_timeout_ms": Bounds(1),
-        "max_attempts": Bounds(1),
-        "backoff_ms": Bounds(0),
-        "backoff_max_ms": Bounds(0),
-    }
-)
+GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(_bounds(topic_settings.RETRY))
 
 #: The limits per key, which only a fair group can have.
 KEY_CONTROLS = frozenset({"key_concurrency", "key_rate"})
@@ -70,37 +68,13 @@ _INERT_CONFIGS = (
     "segment.ms",
 )
 
+INERT_SETTINGS = {INERT_PREFIX + name: Bounds(-2) for name in _INERT_CONFIGS}
 #: The settings that concern only Kafka clients.
 KAFKA_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
-    {
-        # A record's timestamp: 0 the producer's, 1 the time of firing.
-        "timestamp_type": Bounds(0, 1),
-        # 1 lets retention delete events that a Kafka group has not committed.
-        "retention_ignores_offsets": Bounds(0, 1),
-        **{INERT_PREFIX + name: Bounds(-2) for name in _INERT_CONFIGS},
-    }
+    _bounds(topic_settings.KAFKA) | INERT_SETTINGS
 )
-
 TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
-    {
-        **GROUP_SETTINGS,
-        "replication": Bounds(1, REPLICAS_MAX),
-        # The minimum ISR size. Defaults to 1 with up to two replicas, otherwise to a majority.
-        "min_insync": Bounds(1, REPLICAS_MAX),
-        # When a publish is acknowledged: 0 by the leader, 1 by a quorum, 2 by all in sync.
-        "acks": Bounds(0, 2),
-        "dedup_window_ms": Bounds(0),
-        "max_delay_ms": Bounds(0),
-        "max_pending": Bounds(0),
-        "retention_ms": Bounds(0),
-        "retention_bytes": Bounds(0),
-        # What removes fired events: 0 retention, 1 compaction, 2 both.
-        "cleanup": Bounds(0, 2),
-        "tombstone_ms": Bounds(0),
-        # 1 refuses the topic's deletion.
-        "protected": Bounds(0, 1),
-        **KAFKA_SETTINGS,
-    }
+    _bounds(topic_settings.ALL) | INERT_SETTINGS
 )
 
 #: The keys of `ClusterView.instance` and `ClusterView.is_forked`. They need feature level 4.

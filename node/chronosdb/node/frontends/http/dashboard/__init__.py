@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from functools import partial
 from importlib.resources import files
 from typing import Final
@@ -10,6 +11,8 @@ from typing import Final
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
+
+from chronosdb.wire import topic_settings
 
 _MEDIA_TYPES: Final = {
     "html": "text/html",
@@ -21,14 +24,19 @@ _MEDIA_TYPES: Final = {
 
 def routes() -> list[Route]:
     """Read the files into memory and return a route for each, so that no request names a path."""
-    found = []
-    for file in (files(__name__) / "static").iterdir():
-        if media_type := _MEDIA_TYPES.get(file.name.rpartition(".")[2]):
-            body = file.read_bytes()
-            etag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
-            path = "/" if file.name == "index.html" else f"/static/{file.name}"
-            found.append(Route(path, partial(_serve, body, media_type, etag)))
-    return found
+    meanings = {name: one.meaning for name, one in topic_settings.GENERAL.items()}
+    stored = (
+        _route(file.name, file.read_bytes())
+        for file in (files(__name__) / "static").iterdir()
+        if file.name.rpartition(".")[2] in _MEDIA_TYPES
+    )
+    return [*stored, _route("settings.js", f"export default {json.dumps(meanings)};".encode())]
+
+
+def _route(name: str, body: bytes) -> Route:
+    etag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
+    path = "/" if name == "index.html" else f"/static/{name}"
+    return Route(path, partial(_serve, body, _MEDIA_TYPES[name.rpartition(".")[2]], etag))
 
 
 async def _serve(body: bytes, media_type: str, etag: str, request: Request) -> Response:

@@ -5,6 +5,7 @@ import { ask } from "./dialogs.js";
 import { h } from "./dom.js";
 import { number, plural, settingText, settingValue, size } from "./format.js";
 import { publishButton } from "./publish.js";
+import SETTINGS from "./settings.js"; // The node generates it.
 import {
   button,
   card,
@@ -19,23 +20,6 @@ import {
   table,
 } from "./widgets.js";
 
-const SETTINGS = {
-  max_attempts: "Failures before an event becomes a dead letter",
-  ack_timeout_ms: "Length of a delivery lease",
-  backoff_ms: "First retry delay",
-  backoff_max_ms: "Longest retry delay",
-  dedup_window_ms: "How long ids are remembered",
-  retention_ms: "Age at which finished events are deleted",
-  retention_bytes: "Size of a partition's log at which they are deleted",
-  cleanup: "What removes old events: delete, compact or compact,delete",
-  tombstone_ms: "How long compaction keeps a tombstone",
-  protected: "Whether deleting the topic is refused: true or false",
-  max_delay_ms: "How far ahead an event may be due",
-  max_pending: "Pending events per partition",
-  replication: "Replicas per partition",
-  min_insync: "Smallest in-sync set that accepts publishes",
-  acks: "Replicas that sync before a publish returns",
-};
 const ACKS = ["leader", "quorum", "all"];
 
 export async function topic({ name }) {
