@@ -40,6 +40,12 @@ def test_a_second_node_may_live_below_a_running_one(tmp_path, name):
         check_not_nested(OsDisk(), str(tmp_path / "staging"))
 
 
+def test_a_replaced_node_starts_beside_its_old_data(tmp_path):
+    store(tmp_path / "damaged")
+    store(tmp_path, ["raft/charter"])
+    assert check_not_nested(OsDisk(), str(tmp_path)) is None
+
+
 def test_a_projects_folders_are_no_store(tmp_path):
     store(tmp_path, ("raft", "workers"))
     assert check_not_nested(OsDisk(), str(tmp_path / "chronos-data")) is None

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.configuration.worker_addresses import worker_number
+from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.datadir.worker_identity import WORKERS_LOCK, has_workers_identity
 from chronosdb.wal import DataDir, Disk, Locked
 from chronosdb.wal.layout import join, parent
@@ -21,7 +22,7 @@ def check_not_nested(disk: Disk, data_dir: str) -> None:
     A store whose node is running belongs to that node, and so is not hidden.
     """
     path = os.path.realpath(data_dir)
-    if _is_store(disk, path):
+    if _is_store(disk, path) or _is_prepared(disk, path):
         return
     neighbours = [parent(path)]
     with suppress(OSError):
@@ -64,6 +65,13 @@ def _is_store(disk: Disk, path: str) -> bool:
         if has_workers_identity(disk, path) and any(map(worker_number, disk.listdir(path))):
             return True
         return disk.exists(store.raft) and any(map(disk.exists, (store.identity, store.partitions)))
+    return False
+
+
+def _is_prepared(disk: Disk, path: str) -> bool:
+    """Tell whether `cluster replace` has chosen a directory for a node that has yet to start."""
+    with suppress(OSError):
+        return disk.exists(bootstrap_record_path(DataDir(path)))
     return False
 
 
