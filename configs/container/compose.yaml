@@ -25,9 +25,9 @@ x-node: &node
       - python3
       - -c
       - >-
-        import ssl, urllib.request;
-        urllib.request.urlopen("https://127.0.0.1:8080/ready",
-        context=ssl.create_default_context(cafile="/run/secrets/ca.pem"))
+        import ssl, urllib.request as u;
+        tls = u.HTTPSHandler(context=ssl.create_default_context(cafile="/run/secrets/ca.pem"));
+        u.build_opener(u.ProxyHandler({}), tls).open("https://127.0.0.1:8080/ready")
     interval: 10s
     timeout: 5s
     start_period: 5m

@@ -206,7 +206,8 @@ def test_one_container_serves_by_its_name_and_its_store_cannot_be_hidden(image, 
         )
 
     with running(image(variables) + ENTRYPOINT + CMD):
-        wait_for_probes(image(variables), node)
+        # Docker can put a proxy's address into every container.
+        wait_for_probes(image(variables | {"http_proxy": "http://127.0.0.1:1"}), node)
         beside("chronos", "topic", "create", "t", "--partitions", "4")
         beside(
             "chronos", "publish", "t", "--file", "-", input='{"payload": "x", "after": "1h"}\n' * 30
