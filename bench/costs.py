@@ -38,12 +38,6 @@ ROWS: Final = (
         "1 node, 1,000/s, ChronosDB",
         "busiest CPU µs/event",
     ),
-    Row(
-        "The same on three replicas at 200/s: the busiest of three nodes",
-        "production",
-        "3 nodes, 200/s, ChronosDB",
-        "busiest CPU µs/event",
-    ),
 )
 
 

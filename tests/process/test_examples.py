@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import ast
 import importlib
-import inspect
 import sys
-from contextlib import redirect_stdout
-from io import StringIO
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import pytest
 import trio
 
-from chronosdb.client import Delivery, connect
+from chronosdb.client import Delivery
 from tests.process.conftest import StartNode
-from tests.tidy.doc_runner import ADDRESS, steps
-from tests.tidy.repository import ROOT, read
+from tests.tidy.doc_runner import run_page
+from tests.tidy.repository import ROOT
 
 pytestmark = pytest.mark.long
 
@@ -98,23 +94,3 @@ async def test_the_code_in_the_guides_runs(pages: tuple[str, ...], start_node: S
     node = await start_node()
     for page in pages:
         await run_page(f"docs/{page}.md", node.address)
-
-
-async def run_page(page: str, address: str) -> None:
-    async with connect(address) as db:
-        told: dict[str, Any] = {"db": db}
-        for step in steps(read(page)):
-            assert step.language == "python"
-            code = compile(
-                step.body.replace(ADDRESS, address),
-                page,
-                "exec",
-                flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
-            )
-            with trio.fail_after(20), redirect_stdout(StringIO()) as printed:
-                if code.co_flags & inspect.CO_COROUTINE:
-                    await eval(code, told)
-                else:
-                    await trio.to_thread.run_sync(exec, code, {"__name__": "__main__"})
-            if step.output:
-                assert printed.getvalue() == step.output

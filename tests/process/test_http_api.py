@@ -36,12 +36,13 @@ async def test_the_readme_line_and_a_worker_need_only_curl(tmp_path, workers):
     async with serving(tmp_path, workers) as node, client(node.http) as http:
         environment = {"PATH": os.environ["PATH"]}
         await http.put("/topics/orders", json={"partitions": 4, "settings": {"max_attempts": 1}})
+        await http.put("/topics/notes")
         [line] = re.findall(r"^curl -H .*", (ROOT / "README.md").read_text(), re.MULTILINE)
         assert "localhost:8080" in line
         await trio.run_process(
             shlex.split(line.replace("localhost:8080", node.http)), env=environment
         )
-        assert (await http.get("/topics/orders/events/a1")).json()["state"] == "pending"
+        assert (await http.get("/topics/notes/events/a1")).json()["state"] == "pending"
         payloads = ["a", "b", "bad", "c", 'd "receipt":"x" \\n $(y)']
         events = [{"payload": text, "after": 0.2, "meta": {"receipt": "z"}} for text in payloads]
         await http.post("/topics/orders/batch", json={"events": events})

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import os
 import re
 import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
+from io import StringIO
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+import trio
+
+from chronosdb.client import connect
+from tests.tidy.repository import read
 
 #: The only substitution: this address is replaced with the test node's actual address.
 ADDRESS: Final = "127.0.0.1:9000"
@@ -61,6 +69,11 @@ class DocRunner:
         scripts = Path(sys.executable).parent
         self._environment = os.environ | ENVIRONMENT | {"PATH": f"{scripts}:{os.environ['PATH']}"}
 
+    @property
+    def address(self) -> str:
+        """The address of the node that started last."""
+        return self._address
+
     def run(self, step: Step) -> str:
         """Run one step and return its output. A node keeps running, and its output is ignored."""
         if step.starts_node:
@@ -109,3 +122,24 @@ class DocRunner:
 def normalized(text: str) -> list[str]:
     """Split output into lines, masking the parts that vary between runs."""
     return [VOLATILE.sub("…", line).rstrip() for line in text.splitlines()]
+
+
+async def run_page(page: str, address: str) -> None:
+    """Run a guide's Python blocks in this process, with a client named `db`."""
+    async with connect(address) as db:
+        told: dict[str, Any] = {"db": db}
+        for step in steps(read(page)):
+            assert step.language == "python"
+            code = compile(
+                step.body.replace(ADDRESS, address),
+                page,
+                "exec",
+                flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,
+            )
+            with trio.fail_after(20), redirect_stdout(StringIO()) as printed:
+                if code.co_flags & inspect.CO_COROUTINE:
+                    await eval(code, told)
+                else:
+                    await trio.to_thread.run_sync(exec, code, {"__name__": "__main__"})
+            if step.output:
+                assert printed.getvalue() == step.output

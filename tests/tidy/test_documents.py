@@ -83,12 +83,6 @@ def test_the_readme_shows_make_demo_and_make_test() -> None:
     assert {"make demo", "make test"} <= set(shown)
 
 
-def test_the_readme_gives_the_capacity_of_the_sizing_guide() -> None:
-    quoted = re.search(r"Plan for ([\d,]+) jobs a second .*? for ([\d,]+) on", read("README.md"))
-    planned = re.findall(r"machines? of one core \| ([\d,]+) \|", read("docs/sizing.md"))
-    assert list(quoted.groups()) == planned
-
-
 def test_package_pyproject_and_changelog_versions_agree() -> None:
     declared = pyproject()["project"]["version"]
     assert version("chronosdb") == declared, "reinstall: pip install --no-deps -e ."

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 import pytest
+import trio
 
-from tests.support.soak import soak_after
-from tests.tidy.doc_runner import DocRunner, Step, normalized, steps
+from tests.tidy.doc_runner import DocRunner, normalized, run_page, steps
 from tests.tidy.repository import read
 
 #: Document → its text and the number of node starts in it.
@@ -19,31 +20,29 @@ TOURS: Final = {
 }
 
 
+def follow(runner, blocks):
+    for step in blocks:
+        printed = runner.run(step)
+        assert normalized(printed) == normalized(step.output), f"{step.body}{printed}"
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("name", soak_after(1, TOURS))
-def test_examples_print_the_documented_output(name: str, tmp_path: Path) -> None:
-    runner = DocRunner(tmp_path)
-    try:
-        for step in steps(TOURS[name][0]):
-            printed = runner.run(step)
-            assert normalized(printed) == normalized(step.output), f"{step.body}{printed}"
-    finally:
-        runner.close()
+def test_a_newcomer_follows_the_first_pages_on_one_node(tmp_path: Path) -> None:
+    readme = list(steps(TOURS["README.md"][0]))
+    start, *first_steps = steps(read("docs/first-steps.md"))
+    assert start == readme[0]
+    module, *workers = steps(read("docs/workers.md"))
+    (tmp_path / "app.py").write_text(module.body)
+    with closing(DocRunner(tmp_path)) as runner:
+        follow(runner, [*readme, *first_steps])
+        trio.run(run_page, "docs/publishing.md", runner.address)
+        follow(runner, [step for step in workers if step.language == "sh"])
 
 
 @pytest.mark.soak
-def test_the_first_worker_prints_the_documented_output(tmp_path: Path) -> None:
-    module, *others = steps(read("docs/workers.md"))
-    (tmp_path / "app.py").write_text(module.body)
-    commands = [step for step in others if step.language == "sh"]
-    assert commands
-    runner = DocRunner(tmp_path)
-    try:
-        runner.run(Step("sh", "chronos-node --data-dir data", ""))
-        for step in commands:
-            assert normalized(runner.run(step)) == normalized(step.output)
-    finally:
-        runner.close()
+def test_the_command_line_prints_the_documented_output(tmp_path: Path) -> None:
+    with closing(DocRunner(tmp_path)) as runner:
+        follow(runner, steps(read("docs/cli.md")))
 
 
 @pytest.mark.parametrize("name", TOURS)
