@@ -1,4 +1,4 @@
-"""The command line: `python -m bench [PIECE] [OPTIONS]`."""
+"""The command line: `python -m bench PIECE [OPTIONS]`."""
 
 from __future__ import annotations
 
@@ -19,34 +19,26 @@ from bench.errors import BenchError
 from bench.measuring import Options, measure
 from bench.peers import suite
 from bench.pieces import (
-    blocking,
     buffers,
     bullmq,
-    burst,
     capacity,
     catch_up,
     celery,
-    churn,
     cliffs,
     compaction,
-    connections,
     dashboard,
     drain,
     failover,
     fleet,
-    handlers,
     http,
-    idle,
     jobs,
     kafka,
     keys,
-    latency,
     lateness,
     limits,
     machines,
     mixed,
     nodes,
-    partitions,
     pending,
     production,
     publish,
@@ -59,11 +51,8 @@ from bench.pieces import (
     secure,
     sends,
     split,
-    steady,
     tenants,
-    transactions,
     webhooks,
-    workers,
     year,
 )
 from bench.plots import draw
@@ -72,22 +61,14 @@ from bench.record import read_record
 PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "production": production.piece,
     "publish": publish.piece,
-    "latency": latency.piece,
-    "blocking": blocking.piece,
     "drain": drain.piece,
-    "handlers": handlers.piece,
     "buffers": buffers.piece,
-    "transactions": transactions.piece,
     "replay": replay.piece,
     "lateness": lateness.piece,
-    "steady": steady.piece,
-    "burst": burst.piece,
     "pending": pending.piece,
     "restart": restart.piece,
     "year": year.piece,
-    "partitions": partitions.piece,
     "cliffs": cliffs.piece,
-    "idle": idle.piece,
     "replication": replication.piece,
     "dashboard": dashboard.piece,
     "secure": secure.piece,
@@ -96,7 +77,6 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "compaction": compaction.piece,
     "kafka": kafka.piece,
     "webhooks": webhooks.piece,
-    "workers": workers.piece,
     "capacity": capacity.piece,
     "nodes": nodes.piece,
     "machines": machines.piece,
@@ -106,10 +86,8 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "scale": scale.piece,
     "rebalance": rebalance.piece,
     "split": split.piece,
-    "connections": connections.piece,
     "fleet": fleet.piece,
     "limits": limits.piece,
-    "churn": churn.piece,
     "bullmq": bullmq.piece,
     "celery": celery.piece,
     "revoke": revoke.piece,
@@ -120,26 +98,6 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
 
 #: Pieces that need another system, and are recorded with the comparison.
 _COMPARISONS: Final = ("bullmq", "celery", "revoke", "sends", "jobs", "mixed")
-#: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
-_EXPLICIT_ONLY: Final = (
-    "capacity",
-    "idle",
-    "machines",
-    "buffers",
-    "failover",
-    "catch-up",
-    "scale",
-    "year",
-    "rebalance",
-    "split",
-    "connections",
-    "fleet",
-    "tenants",
-    "limits",
-    "churn",
-    "cliffs",
-    *_COMPARISONS,
-)
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
@@ -149,7 +107,6 @@ _HELP: Final = {
     "rate": "Events per second.",
     "seconds": "Duration of each case.",
     "topics": "Number of topics.",
-    "groups": "Number of consumer groups.",
     "count": "Number of partitions, nodes, workers, connections, keys or stored events.",
     "percent": "How much of each limit to use.",
     "members": "Group members per client.",
@@ -160,13 +117,8 @@ _HELP: Final = {
 _MINIMUM: Final = {"events": 1000}
 
 
-class _AllByDefault(click.Group):
-    """A command group that defaults to `all` and reports BenchError without a traceback."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if args != ["--help"] and (not args or args[0].startswith("-")):
-            args = ["all", *args]
-        return super().parse_args(ctx, args)
+class _Group(click.Group):
+    """A command group that reports BenchError without a traceback."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
@@ -197,15 +149,6 @@ def _piece_command(name: str, build: Callable[..., Piece]) -> click.Command:
     about = inspect.getdoc(sys.modules[build.__module__])
     section = "peers" if name in _COMPARISONS else "bench"
     return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options, section)
-
-
-def _all_command() -> click.Command:
-    about = f"Run all pieces except {', '.join(_EXPLICIT_ONLY)}, with their default sizes."
-    return _measuring_command(
-        "all",
-        about,
-        lambda: [build() for name, build in PIECES.items() if name not in _EXPLICIT_ONLY],
-    )
 
 
 def _peers_command() -> click.Command:
@@ -324,9 +267,8 @@ def _shared_options() -> list[click.Parameter]:
     ]
 
 
-main: Final = _AllByDefault(
+main: Final = _Group(
     commands=[
-        _all_command(),
         _peers_command(),
         _measuring_command("headline", inspect.getdoc(headline), headline.pieces),
         _record,
@@ -334,8 +276,5 @@ main: Final = _AllByDefault(
         _plot_command(),
         *(_piece_command(name, build) for name, build in PIECES.items()),
     ],
-    help="""Measure a real chronos-node through the client library, on the disk that TMPDIR names.
-
-    Without a COMMAND, run `all`.
-    """,
+    help="Measure a real chronos-node through the client library, on the disk that TMPDIR names.",
 )

@@ -1,4 +1,4 @@
-"""Measure the figures that the README and the performance page quote."""
+"""Measure the tables of docs/measured/bench.md, which the README and the guides quote."""
 
 from __future__ import annotations
 
@@ -6,52 +6,31 @@ from dataclasses import replace
 
 from bench.case import Piece
 from bench.pieces import (
-    blocking,
-    burst,
-    dashboard,
+    capacity,
+    compaction,
     drain,
-    handlers,
-    kafka,
-    latency,
-    lateness,
-    partitions,
+    failover,
+    machines,
     pending,
     production,
     replication,
-    restart,
-    secure,
-    steady,
-    transactions,
-    webhooks,
-    workers,
 )
 
 
 def pieces() -> list[Piece]:
-    """Return the pieces, reduced to the quoted cases that the comparison with peers lacks."""
+    """Return the pieces, reduced to their published cases."""
     return [
-        production.piece(),
-        # Before the other users of its datasets, so that all its events have fired in bulk.
-        _without(drain.piece(), "cold", "log order"),
-        _without(lateness.piece(), "published last", "warm"),
+        _only(production.piece(), "ChronosDB", "PostgreSQL"),
+        _only(capacity.piece(), "1 node, local disk, 48"),
+        machines.piece(),
+        _only(replication.piece(), "standalone", "acks quorum"),
+        _only(drain.piece(), "scattered, batches, 1,200,000", "scattered, batches, 12,400,000"),
         pending.piece(),
-        steady.piece(),
-        burst.piece(events=(100_000,)),
-        _without(latency.piece(seconds=5.0), "as fast as"),
-        blocking.piece(),
-        handlers.piece(),
-        transactions.piece(),
-        secure.piece(),
-        kafka.piece(),
-        webhooks.piece(),
-        dashboard.piece(),
-        restart.piece(),
-        partitions.piece(),
-        replication.piece(),
-        workers.piece(),
+        failover.piece(),
+        replace(compaction.piece(), runs=1),
     ]
 
 
-def _without(piece: Piece, *texts: str) -> Piece:
-    cases = [case for case in piece.cases if not any(text in case.name for text in texts)]
+def _only(piece: Piece, *texts: str) -> Piece:
+    cases = [case for case in piece.cases if any(text in case.name for text in texts)]
     return replace(piece, cases=cases, baseline=piece.baseline and cases[0].name)

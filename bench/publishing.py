@@ -90,10 +90,6 @@ class Singles:
         """Return the latency from each send to its ack."""
         return _differences_ms(self.sent_ns, self.acked_ns)
 
-    def open_ms(self) -> list[float]:
-        """Return open-loop latencies: from scheduled send time to ack, including queueing."""
-        return _differences_ms(self.scheduled_ns, self.acked_ns)
-
     def per_second(self) -> float:
         """Return the mean number of acks per second."""
         return len(self.acked_ns) * 1e9 / (max(self.acked_ns) - min(self.scheduled_ns))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -10,14 +11,13 @@ from click.testing import CliRunner
 
 from bench import headline
 from bench.cli import PIECES, main
+from bench.document import MEASURED
 from bench.record import read_record
 from tests.tidy.doc_runner import steps
 from tests.tidy.repository import read
 
-needs_redis = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
-
-@pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "all", "headline", "record"])
+@pytest.mark.parametrize("piece", [*PIECES, "peers", "plot", "headline", "record"])
 def test_every_command_has_help(piece: str) -> None:
     result = CliRunner().invoke(main, [piece, "--help"])
     assert result.exit_code == 0, result.output
@@ -42,34 +42,49 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     assert all(result.runs[0].figures["events/s"] > 0 for result in found.results)
 
 
+SMALL_RUNS = [
+    ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
+    ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
+    ("machines --count 2 --rate 20 --seconds 1", "idle CPU % per process"),
+    ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
+    ("failover --case also", "serving s"),
+    ("catch-up --events 1000 --case local", "in sync s"),
+    ("year --events 2000 --seconds 1", "received"),
+    ("scale --count 8 --seconds 1", "transfer s"),
+    ("rebalance --count 8 --members 1", "node restarted s"),
+    ("split --events 1000 --case split", "short job max s"),
+    ("fleet --count 100", "publish max ms"),
+    ("limits --percent 1", "start s"),
+    ("celery --events 1000 --case ChronosDB", "tasks/s"),
+    ("revoke --case ChronosDB", "heard ms"),
+    ("sends --events 1000", "ChronosDB / Redis"),
+    ("jobs --events 1000 --seconds 1 --case ChronosDB", "jobs/s"),
+    ("mixed --events 1000 --seconds 1 --case ChronosDB", "all started after s"),
+    ("keys --count 1000", "cold ms"),
+    ("webhooks --events 1000 --case drain", "calls/s"),
+    ("buffers --events 2000 --seconds 1 --case credits", "jobs/s"),
+    ("cliffs --events 1000 --case key_concurrency", "with / without"),
+    ("dashboard --count 1000 --rate 50 --seconds 4", "p99 ratio"),
+    ("kafka --events 2000 --seconds 1 --rate 100", "Kafka/native"),
+    ("replay --events 2000 --seconds 1 --case fired", "events/s"),
+    ("restart --events 2000", "views rebuilt s"),
+    ("secure --events 8000 --seconds 1", "events/s"),
+    ("tenants --events 2000 --count 1000 --seconds 1", "peak RSS MB"),
+]
+
+
+def test_every_piece_is_run_by_a_test_or_for_a_release():
+    tested = {"publish", "lateness", *(command.split()[0] for command, _ in SMALL_RUNS)}
+    recorded = {piece.name for piece in headline.pieces()}
+    compared = set(re.findall(r"-m bench (\w+)", read("Makefile")))
+    assert set(PIECES) - tested - recorded - compared == set()
+
+
 @pytest.mark.soak
-@pytest.mark.parametrize(
-    ("command", "figure"),
-    [
-        ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
-        ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
-        ("machines --count 2 --rate 20 --seconds 1", "idle CPU % per process"),
-        ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
-        ("failover --case also", "serving s"),
-        ("catch-up --events 1000 --case local", "in sync s"),
-        ("year --events 2000 --seconds 1", "received"),
-        ("scale --count 8 --seconds 1", "transfer s"),
-        ("rebalance --count 8 --members 1", "node restarted s"),
-        ("split --events 1000 --case split", "short job max s"),
-        ("connections --count 200 --seconds 1", "p99 ratio"),
-        ("fleet --count 100", "publish max ms"),
-        ("limits --percent 1", "start s"),
-        ("churn --seconds 4", "end MB"),
-        ("celery --events 1000 --case ChronosDB", "tasks/s"),
-        ("revoke --case ChronosDB", "heard ms"),
-        pytest.param("sends --events 1000", "ChronosDB / Redis", marks=needs_redis),
-        ("jobs --events 1000 --seconds 1 --case ChronosDB", "jobs/s"),
-        ("mixed --events 1000 --seconds 1 --case ChronosDB", "all started after s"),
-        ("keys --count 1000", "cold ms"),
-        ("webhooks --events 1000 --case drain", "calls/s"),
-    ],
-)
+@pytest.mark.parametrize(("command", "figure"), SMALL_RUNS)
 def test_the_long_pieces_run_at_a_small_size(tmp_path: Path, command: str, figure: str) -> None:
+    if command.startswith("sends") and not shutil.which("redis-server"):
+        pytest.skip("needs redis-server")
     path = tmp_path / "found.json"
     result = CliRunner().invoke(main, [*command.split(), "--runs", "1", "--json", str(path)])
     assert result.exit_code == 0, result.output
@@ -91,10 +106,13 @@ def _column_names(output: str) -> list[str]:
     return [name.strip() for name in heading.split("┃")]
 
 
-def test_the_headline_fills_ten_million_events_only_once():
-    shapes = [case.shape for piece in headline.pieces() for case in piece.cases if case.shape]
-    large = [shape for shape in shapes if shape.count >= 10_000_000]
-    assert large == [large[0]] * 2
+def test_make_bench_records_exactly_the_published_tables():
+    tables = read_record(MEASURED / "bench.json").tables
+    published = {(table.piece, result.case) for table in tables for result in table.results}
+    measured = {(piece.name, case.name) for piece in headline.pieces() for case in piece.cases}
+    assert measured <= published
+    # Those cases exist only where PostgreSQL is installed.
+    assert [case for _, case in published - measured if "PostgreSQL" not in case] == []
 
 
 @pytest.mark.soak

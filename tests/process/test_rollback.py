@@ -1,12 +1,11 @@
-"""An undetectable rollback on three real nodes, and its repair: `python -m tests.process.rollback`."""
+"""An undetectable rollback on three real nodes, and its repair."""
 
 from __future__ import annotations
 
 import shutil
-import tempfile
 from pathlib import Path
 
-import click
+import pytest
 import trio
 
 from chronosdb.client import Event, connect
@@ -34,7 +33,6 @@ async def wait_for_check(cluster: Cluster, *, alert: bool) -> None:
         while True:
             done = await chronos("--server", cluster.servers, "cluster", "status", "--check")
             if (done.code != 0, "log republish" in done.out) == (alert, alert):
-                click.echo(f"{done.out}exit code {done.code}")
                 return
             await trio.sleep(1)
 
@@ -49,20 +47,21 @@ def revert(data_dir: Path, snapshot: Path) -> None:
     )
 
 
-async def main(directory: Path) -> None:
-    cluster = Cluster(directory, ("--http", "off"))
+@pytest.mark.soak
+async def test_republishing_brings_back_what_a_rollback_has_lost(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, ("--http", "off"))
     async with cluster.running():
         await publish(cluster, EVENTS[:200])
         await wait_for_check(cluster, alert=False)
         [intact] = await cluster.leaders(TOPIC)
         hurt, away = (name for name in cluster.nodes if name != intact)
         cluster[hurt].pause()
-        shutil.copytree(directory / hurt, directory / "snapshot")
+        shutil.copytree(tmp_path / hurt, tmp_path / "snapshot")
         cluster[hurt].resume()
         await cluster.kill(away)
         await publish(cluster, EVENTS[200:])
         await cluster.kill(intact, hurt)
-        revert(directory / hurt, directory / "snapshot")
+        revert(tmp_path / hurt, tmp_path / "snapshot")
         await cluster.start(hurt, away)
         assert len(await stored(cluster)) == 200, "the rollback was meant to go unnoticed"
         await cluster.start(intact)
@@ -73,15 +72,8 @@ async def main(directory: Path) -> None:
         await wait_for_check(cluster, alert=True)
         for _ in range(2):
             done = await chronos(
-                "--server", cluster.servers, "log", "republish", str(directory / intact)
+                "--server", cluster.servers, "log", "republish", str(tmp_path / intact)
             )
             assert done.code == 0, done.err
-            click.echo(done.out, nl=False)
         assert await stored(cluster) == [(one.message_id, one.payload) for one in EVENTS]
         await wait_for_check(cluster, alert=False)
-        click.echo("all 1,000 acknowledged events are back")
-
-
-if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
-        trio.run(main, Path(temporary))
