@@ -8,6 +8,7 @@ RUNS := $(VENV)/.runs
 READY := $(VENV)/.ready
 INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check
 NEIGHBOURS := $(VENV)/celery-neighbours
+NEWEST := $(VENV)/newest
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql
 # `make test FREEZE=7` looks for races: see tests/README.md.
@@ -17,7 +18,7 @@ OF_SHARE := -p tests.compat.selection --share $(or $(SHARE),0 1)
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal torture mixed cluster-load outages upgrade-test released compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast test-long soak check platforms format docs bench bench-peers bench-bullmq prove campaign pairs ideal torture mixed cluster-load outages upgrade-test released compat lowest newest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -40,6 +41,11 @@ $(READY): requirements.lock $(RUNS)
 $(NEIGHBOURS)/.ready: tests/contrib/celery-neighbours.lock $(READY)
 	rm -rf $(NEIGHBOURS)
 	$(INSTALL) --require-hashes --no-deps --target $(NEIGHBOURS) -r $<
+	touch $@
+
+$(NEWEST)/.ready: pyproject.toml $(RUNS)
+	python=$$(.ci/image-python "$(CURDIR)/$(NEWEST)-python") && "$$python" -m venv --clear $(NEWEST)
+	$(NEWEST)/bin/pip install --quiet --disable-pip-version-check --no-compile --group dev --editable .
 	touch $@
 
 demo: $(RUNS) ## run a node, fire events, kill -9 it and check the guarantees; then show the dashboard
@@ -100,8 +106,8 @@ bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node 
 	npm install --no-package-lock --ignore-scripts --prefix bench/node_js
 	$(BIN)/python -m bench bullmq
 
-mutants: $(READY) ## inject bugs one at a time and check that the tests catch each
-	$(BIN)/python -m tests.mutants -j 2
+mutants: $(READY) ## inject bugs one at a time and check that the tests catch each, or a SHARE
+	$(BIN)/python -m tests.mutants -j 2 --share $(or $(SHARE),0 1) --slowdown 4
 
 prove: soak ## run the soak tests, then 9 minutes of fault injection: make prove MINUTES=3 SEED=7
 	$(BIN)/python -m tests.prove --minutes $(or $(MINUTES),9) --seed $(or $(SEED),1)
@@ -142,6 +148,10 @@ compat: $(READY) ## run the released versions' own tests against this one (about
 
 lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
 	$(BIN)/python -m tests.compat.lowest
+
+newest: $(NEWEST)/.ready ## test clients, workers and integrations on the image's Python with unlocked libraries, or a SHARE
+	$(subst $(BIN),$(NEWEST)/bin,$(PYTEST)) -m "not soak" $(OF_SHARE) $(addprefix tests/,client conformance contrib testing) \
+		$(wildcard tests/process/test_sync_*.py tests/process/test_worker_*.py)
 
 lock: $(READY) ## regenerate the lock files from pyproject.toml
 	$(BIN)/pip install --quiet uv

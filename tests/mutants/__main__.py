@@ -26,6 +26,7 @@ from rich.markup import escape
 from rich.progress import MofNCompleteColumn, Progress, TimeElapsedColumn
 from rich.table import Table
 
+from tests.compat.selection import is_in_share
 from tests.mutants.table import ROOT, TABLES, Mutant, TableError, all_mutants, read_table
 from tests.mutants.trial import (
     PROGRAMS_BUDGET_S,
@@ -48,16 +49,42 @@ T = TypeVar("T")
 @click.option("--controls", is_flag=True, help="First run the tests on unmodified code.")
 @click.option("--random", is_flag=True, help="Try random programs instead of each mutant's tests.")
 @click.option(
+    "--share",
+    type=(int, click.IntRange(1)),
+    default=(0, 1),
+    metavar="K N",
+    help="Try share K of N.",
+)
+@click.option(
+    "--slowdown",
+    type=click.IntRange(1),
+    default=1,
+    help="Multiply the time budgets, for a slow machine.",
+)
+@click.option(
     "-v",
     "--verbose",
     is_flag=True,
     help="Show why each test failed, and the test output for uncaught mutants.",
 )
-def main(names: tuple[str, ...], jobs: int, *, controls: bool, random: bool, verbose: bool) -> None:
+def main(
+    names: tuple[str, ...],
+    jobs: int,
+    *,
+    share: tuple[int, int],
+    slowdown: int,
+    controls: bool,
+    random: bool,
+    verbose: bool,
+) -> None:
     """Apply the mutants or tables NAMES (default: all) and check that a test catches each."""
     console = Console()
     try:
-        chosen = _chosen(all_mutants(), names)
+        chosen = [
+            replace(mutant, budget_s=slowdown * mutant.budget_s)
+            for mutant in _chosen(all_mutants(), names)
+            if is_in_share(mutant.name, *share)
+        ]
         with TemporaryDirectory(prefix="mutants-") as folder:
             pristine = Path(folder)
             copy_of(ROOT, pristine)
