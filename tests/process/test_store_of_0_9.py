@@ -1,7 +1,7 @@
 """A store opens whole with what 0.9.0 can write, and its recording in `tests/released` lacks."""
 
 import time
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import click
 import pytest
@@ -10,7 +10,10 @@ from bench.node_process import NodeProcess
 from chronosdb.client import Event
 from chronosdb.client.sync import connect
 from chronosdb.wal import LevelKV
+from tests.contrib.django_site import backend, settings_of, write_site
+from tests.process.programs import Program
 from tests.process.rolling_upgrade import extract
+from tests.support.waiting import blocking_until as until
 
 pytestmark = pytest.mark.long
 
@@ -39,26 +42,57 @@ def write_until(node, kinds, expected):
     pytest.fail(f"the views have {rows(node, *kinds)} rows of {kinds}")
 
 
-def test_old_unfinished_events_and_pruned_timers_survive(tmp_path, monkeypatch):
+@contextmanager
+def released(tmp_path):
+    """Let the processes that start during a block run 0.9.0."""
     try:
         _, variable = extract("ca23d066", tmp_path / "source")
     except click.ClickException as error:
         pytest.skip(error.message)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(*variable.split("=", 1))
+        yield
+
+
+def test_a_dead_letter_of_django_can_be_retried(tmp_path):
+    def manage(*words):
+        return Program(tmp_path, "", "python", "manage.py", *words)
+
+    def shell(code):
+        with manage("shell", "-c", f"from tests.contrib.django_jobs import read; {code}") as one:
+            assert one.process.wait(60) == 0, one.output
+            return one.output
+
+    with released(tmp_path), NodeProcess(tmp_path) as node, connect(node.address) as db:
+        write_site(tmp_path, settings_of(backend(node.address, "shop", dead_letters=True), {}))
+        shell("read.enqueue('text')")
+        [task] = db.replay("shop.default")
+        with manage("chronos_worker"):
+            letters = until(lambda: list(db.dlq.list("shop.default")), 60)
+    (tmp_path / "text").write_text("found")
+    status = f"print(read.get_result({task.message_id!r}).status)"
+    node.start()
+    with node, connect(node.address) as db, manage("chronos_worker"):
+        assert list(db.dlq.list("shop.default")) == letters
+        assert "FAILED" in shell(status)
+        assert db.dlq.retry("shop.default") == 1
+        until(lambda: "SUCCESSFUL" in shell(status), 60)
+
+
+def test_old_unfinished_events_and_pruned_timers_survive(tmp_path):
     times = [time.time_ns() // 1_000_000 + day * DAY_MS for day in range(1, 301)]
-    with monkeypatch.context() as released:
-        released.setenv(*variable.split("=", 1))
-        with NodeProcess(tmp_path, OPTIONS) as node:
-            with connect(node.address) as db:
-                db.create_topic("jobs", dedup_window_ms=1000)
-                db.create_group("jobs", "idle")
-                db.publish("jobs", b"old", message_id="job")
-                db.create_topic("timers")
-                db.publish_many("timers", [Event(payload=b"", schedule_ts=at) for at in times])
-            node.stop()
-            node.start()
-            with connect(node.address) as db:
-                db.cancel_where("timers", start=times[100])
-            write_until(node, (b"old:id:", b"timer:row:"), lambda old, left: old and left == 100)
+    with released(tmp_path), NodeProcess(tmp_path, OPTIONS) as node:
+        with connect(node.address) as db:
+            db.create_topic("jobs", dedup_window_ms=1000)
+            db.create_group("jobs", "idle")
+            db.publish("jobs", b"old", message_id="job")
+            db.create_topic("timers")
+            db.publish_many("timers", [Event(payload=b"", schedule_ts=at) for at in times])
+        node.stop()
+        node.start()
+        with connect(node.address) as db:
+            db.cancel_where("timers", start=times[100])
+        write_until(node, (b"old:id:", b"timer:row:"), lambda old, left: old and left == 100)
     with NodeProcess(tmp_path, OPTIONS) as node:
         write_until(node, (b"timer:row:", b"timer:run:"), lambda left, pages: pages and not left)
         node.start()
