@@ -41,7 +41,7 @@ from bench.reminders import (
     number_of,
     restart_s,
 )
-from chronosdb.client import Client, connect
+from chronosdb.client import Client, Overloaded, Timeout, connect
 
 RATE: Final = 200
 _KILLS: Final = 3
@@ -251,8 +251,11 @@ def _restart(lab: Lab, nodes: Sequence[NodeProcess], *options: str) -> None:
 async def _until_in_sync(nodes: Sequence[NodeProcess]) -> None:
     """Create the topic if need be, and wait until every node has every partition."""
     async with connect(addresses(nodes)) as db:
-        await db.create_topic(TOPIC, PARTITIONS)
         while True:
+            try:
+                await db.create_topic(TOPIC, PARTITIONS)
+            except (Timeout, Overloaded):  # A restored cluster first rebuilds its views.
+                continue
             led = [one for one in await db.cluster.topic(TOPIC) if one.leader]
             if sum(copy.in_sync for one in led for copy in one.copies) == PARTITIONS * len(nodes):
                 return

@@ -11,6 +11,8 @@ from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.recover import Condition, plan_recovery, recover
 from chronosdb.node.configuration.config import Address, ConfigError
 from chronosdb.node.datadir.markers import RECOVERING
+from chronosdb.node.partition.views import dedup_memory
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.machine import DATA_DIR
@@ -95,6 +97,31 @@ async def test_a_restored_cluster_is_replicated_from_its_first_start(autojump_cl
             await publish(db, "new", 1, due_ms=START_MS)
             assert await drain(db) == ["new-0"]
             await join(nodes, db, "e")
+
+
+@pytest.mark.long
+async def test_a_restored_cluster_rebuilds_its_views_within_its_memory(autojump_clock, monkeypatch):
+    async with source(autojump_clock, 1) as (_, db, vault):
+        for number in range(12):
+            await publish(db, f"far{number}", 1000, size=300)
+        await vault.create(db)
+    peaks = []
+    apply = PartitionState.apply
+
+    def watched(state, *arguments):
+        peaks.append(state.dedup.unsaved)
+        return apply(state, *arguments)
+
+    monkeypatch.setattr(PartitionState, "apply", watched)
+    monkeypatch.setattr(dedup_memory, "_UNSAVED_MAX", 2000)
+    async with new_cluster("a", "b", "c") as nodes:
+        for node in nodes.nodes.values():
+            vault.restore(node)
+        await nodes.start()
+        await nodes.wait_for_leaders()
+        async with nodes.library() as db:
+            assert await db.count_pending("t") == 12_000
+    assert 0 < max(peaks) <= 4000
 
 
 async def test_updated_topics_still_accept_their_original_settings(autojump_clock):

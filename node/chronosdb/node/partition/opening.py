@@ -33,6 +33,7 @@ from chronosdb.node.partition.views.state import (
 )
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.acks import Replication
+from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
@@ -185,6 +186,19 @@ class OpenPartition:
                 meta.applied_lsn,
             )
         return log
+
+    def checkpointer(self, replica: OpenReplica, lock: LogLock, name: str) -> Checkpointer:
+        """Create the checkpointer of a replica that does not serve clients."""
+        return Checkpointer(
+            self.env,
+            replica.state,
+            lock,
+            nbytes=self.options.checkpoint_bytes,
+            interval_ms=self.options.checkpoint_interval_ms,
+            has_space=replica.log.has_space,
+            timings=self.counters.disk.checkpoint_s,
+            name=name,
+        )
 
     def hiding(self, replica: OpenReplica, ancestry: Ancestry) -> list[Draft]:
         """Build the records that a leader must commit before it serves, if a split has just ended.

@@ -13,6 +13,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.opening import OpenReplica
+from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import Log, Record
 
@@ -24,9 +25,12 @@ _KEPT_BYTES: Final = 8 * 1024 * 1024
 
 
 class Applier:
-    """Applies one replica's log to its state."""
+    """Applies one replica's log to its state. A replay that may be long needs a `checkpointer`."""
 
-    def __init__(self, threads: Threads, opened: OpenReplica) -> None:
+    def __init__(
+        self, threads: Threads, opened: OpenReplica, checkpointer: Checkpointer | None = None
+    ) -> None:
+        self._checkpointer = checkpointer
         self._threads = threads
         self._log = opened.log
         self._state = opened.state
@@ -60,6 +64,8 @@ class Applier:
                 for record in read:
                     state.apply(record)
                 state.timers.place()
+                if self._checkpointer is not None and state.applied_lsn < lsn:
+                    await self._checkpointer.save_if_full()
             await pause()
 
     def apply_cached(self, lsn: int) -> bool:

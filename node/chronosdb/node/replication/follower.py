@@ -21,7 +21,6 @@ from chronosdb.node.partition.maintenance import maintenance
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
-from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.partition.writing.log_writer import LogWriter
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.follower_reads import FollowerReads
@@ -74,17 +73,8 @@ class Follower:
         self._env = plan.env
         self._opened = opened
         self._name = name
-        self._applier = Applier(self._env.threads, opened)
-        self._checkpointer = Checkpointer(
-            self._env,
-            opened.state,
-            lock,
-            nbytes=plan.options.checkpoint_bytes,
-            interval_ms=plan.options.checkpoint_interval_ms,
-            has_space=opened.log.has_space,
-            timings=plan.counters.disk.checkpoint_s,
-            name=name,
-        )
+        self._checkpointer = plan.checkpointer(opened, lock, name)
+        self._applier = Applier(self._env.threads, opened, self._checkpointer)
         self._indexer = maintenance(
             self._env,
             opened.state,

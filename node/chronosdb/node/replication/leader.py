@@ -303,7 +303,8 @@ class Leadership(Replication, LeaderEpoch):
             await self._moved.wait()
 
     async def _apply_all(self) -> None:
-        applier = Applier(self._plan.env.threads, self._opened)
+        checkpointer = self._plan.checkpointer(self._opened, self._plan.log_lock, self._name)
+        applier = Applier(self._plan.env.threads, self._opened, checkpointer)
         self._check()
         with trio.CancelScope() as self._applying:
             await applier.apply_up_to(self.log.end_lsn)

@@ -151,6 +151,12 @@ class Checkpointer:
         async with self._env.heavy.step():
             await self.save()
 
+    async def save_if_full(self) -> None:
+        """Write a checkpoint if one is due by size. That bounds the memory of a long replay."""
+        if self._is_full() and self._has_space():
+            async with self._env.heavy.step():
+                await self.save()
+
     async def save(self) -> None:
         """Write a checkpoint now. Once started, the write cannot be cancelled.
 
