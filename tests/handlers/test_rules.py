@@ -378,6 +378,20 @@ def test_a_job_that_was_killed_twice_runs_alone_only_for_a_while(next_s, is_brok
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("evicted_s", "is_broken"), [(1.2, False), (0.5, True)])
+def test_only_an_eviction_during_a_job_counts_as_its_crash(evicted_s, is_broken):
+    long = Job("l.0", "l", 50)
+    program, history = case([(long, 1, 1), (long, 3), (B, 9)], workers=2)
+    history.lives[0].plan = Consumer("async", {"concurrency": 2})
+    history.publishes[long].due_s = 1
+    history.publishes[B].due_s = 3
+    call = history.calls[0]
+    call.life.was_killed = call.has_failed = True
+    call.life.left_s = call.end_s = 2
+    call.life.evicted_s.append(evicted_s)
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(
     ("busy_s", "crashes", "leaving", "is_broken"),
     [(50, 2, 1, False), (1, 2, 1, True), (50, 1, 1, True), (50, 2, 2, True)],

@@ -252,6 +252,10 @@ def _isolating(view, calls):
         crashes = _crashes(view, call)
         # For the first crash, it is enough that the job was in the worker's buffer.
         kills = sum(life.was_killed and life.left_s <= call.start_s for life in view.lives)
+        # To the node, an eviction during the job is a crash too.
+        kills += any(
+            one.start_s < at_s < one.end_s for one in crashes for at_s in one.life.evicted_s
+        )
         if crashes and kills > 1 and not _is_one_too_many(view, call):
             longest_s = max(_missed_s(view, one.life) - one.start_s for one in crashes)
             since_s = max(previous_s, _may_drain_s(calls, crashes[-1].life.left_s))
