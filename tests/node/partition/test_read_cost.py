@@ -8,6 +8,7 @@ import pytest
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
 from tests.node.partition.support import restart
+from tests.node.transactions.support import partition_of
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 from tests.support.reads import Reads
@@ -100,6 +101,25 @@ async def test_events_are_read_before_they_are_due(clock, monkeypatch):
         with node.threads.held("read"):
             got = await client.events(len(rows))
         assert [e.payload for e in got] == in_due_order(rows)
+
+
+@pytest.mark.long
+async def test_backlogs_without_an_index_are_scanned_one_at_a_time(clock):
+    topics = ["t", "u", "v"]
+    async with topic_broker(clock) as (node, client):
+        for topic in topics:
+            await client.create_topic(topic)
+            await client.publish(*scattered(1000), topic=topic)
+        await node.advance(30_000)
+        await restart(node, client)
+        threads = partition_of(node, "t").events.resources.threads
+        free = threads.value
+        with node.threads.held("read"):
+            for topic in topics:
+                await client.subscribe(topic=topic, credit=1000)
+            await node.wait(100)
+            assert free - threads.value == 1
+        assert len(await client.events(3000)) == 3000
 
 
 async def test_a_stalled_read_delays_no_other_topic(clock):

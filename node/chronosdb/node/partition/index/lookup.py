@@ -59,6 +59,8 @@ class Lookup:
         self._index = index
         #: The mean size of the events that were read last.
         self.event_bytes = 256
+        #: The number of scattered events that were read without the index so far.
+        self.scanned = 0
 
     def read(self, reader: EventReader, offsets: Int64s, nbytes: int) -> list[Page]:
         """Read the events at `offsets` in order, stopping after about `nbytes` bytes.
@@ -113,6 +115,7 @@ class Lookup:
                 except OutOfRange:  # retention has just carried these events elsewhere
                     pass
             places.append(indices[offsets[indices].argsort()])
+            self.scanned += len(indices)
             misses = reader.misses
             parts += map(Rows.of, _log_pages(reader, offsets[places[-1]], budget))
             if reader.misses > misses:

@@ -34,6 +34,8 @@ T = TypeVar("T")
 READ_BYTES: Final = 4 * 1024 * 1024
 #: A delivery's read of this many events belongs to a backlog.
 _BACKLOG_EVENTS: Final = 256
+#: Such a read is a *scan* if it picks this many scattered events from the log, without the index.
+_SCAN_EVENTS: Final = 64
 
 
 class Fetcher:
@@ -54,6 +56,8 @@ class Fetcher:
         self._old = OldSearch(state)
         self._closed = False
         self._is_bulk = False
+        #: False if the last read of a backlog was no scan.
+        self._may_scan = True
         self.resources = resources
         self.cached = CachedRecords(resources.cache, log_id)
 
@@ -151,14 +155,12 @@ class Fetcher:
                 due = reader.fired(runs, wanted)
             return due, self._lookup.read(reader, due.offsets, nbytes)
 
-        index = self._state.index
-        is_scan = (
-            index.missed
-            and index.unindexed_bytes > index.file_bytes
-            and only.total(runs) >= _BACKLOG_EVENTS
-        )
-        async with self.resources.scanning if is_scan else nullcontext():
+        is_backlog = only.total(runs) >= _BACKLOG_EVENTS
+        async with self.resources.scanning if is_backlog and self._may_scan else nullcontext():
+            scanned = self._lookup.scanned
             due, pages = await self.in_thread(read)
+        if is_backlog:
+            self._may_scan = self._lookup.scanned - scanned >= _SCAN_EVENTS
         self._keep(reader)
         return due, self._shown(due.offsets, pages)
 

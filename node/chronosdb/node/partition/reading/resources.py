@@ -33,8 +33,8 @@ class ReadResources:
         self.cache = RecordCache(cache_bytes)
         self.indexers = Indexers()
         self.threads = trio.Semaphore(_THREADS)
-        #: Held for a backlog's read while index files are missing, as after a restore. Each such read
-        #: scans much of a log, and many at once would leave no time for building those files.
+        #: Held while a backlog is read from a part of a log that is not indexed yet. That is slow
+        #: Python code, and many such threads would starve the event loop and the indexer.
         self.scanning = trio.Lock()
         self._limit = cache_bytes // 2
         #: When each non-empty buffer was last filled, oldest first.
