@@ -433,8 +433,14 @@ class FairQueue(LookAheadQueue):
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
         super().commit(start, stop)
-        if self._unknown.remove(start, stop):
+        if self._unknown.count and self._unknown.remove(start, stop):
             self.wake()
+        if (
+            stop - start == 1 and self.limiter is None
+        ):  # Turns scatter the events, so this is usual.
+            self._turn_numbers.pop(start, None)
+            self._owners.pop(start, None)
+            return
         for position in within(self._turn_numbers, start, stop):
             del self._turn_numbers[position]
         for position in within(self._owners, start, stop):

@@ -43,6 +43,7 @@ _Entry: TypeAlias = tuple[LogLock, Work]
 _TRIM_BYTES: Final = 16 * 1024 * 1024
 _TRIM_S: Final = 30.0
 _FULL_DISK_PAUSE_S: Final = 1.0
+_LONG_TURN_MS: Final = 4
 
 
 @final
@@ -59,6 +60,8 @@ class CommitLoop:
         self.senders = Agenda(env.clock, self._wake)
         #: Work that no client waits for, and that many partitions have at the same moment.
         self.chores = Agenda(env.clock, self._wake, of_chores=True)
+        #: Whether they were passed over in their last turn. That never happens twice in a row.
+        self._have_chores_waited = False
         self.closing = Closing()
         #: Records the firings and deliveries that waited too long for their turns and commits.
         self.lateness = Lateness()
@@ -191,8 +194,15 @@ class CommitLoop:
                 if self._writer.has_ended:
                     self._send(now_ms)
         if self.chores.due_ms <= now_ms:
-            self.chores.run_turn(now_ms)
+            self._run_chores(now_ms)
         return min(inf if self._jobs else writers.due_ms, senders.due_ms, self.chores.due_ms)
+
+    def _run_chores(self, began_ms: int) -> None:
+        """Give the chores a turn. After a long commit, what has come due meanwhile goes first."""
+        is_late = self._clock.now_ms() - began_ms > _LONG_TURN_MS
+        self._have_chores_waited = is_late and not self._have_chores_waited
+        if not self._have_chores_waited:
+            self.chores.run_turn(began_ms)
 
     def _send(self, now_ms: int) -> None:
         """End any commit whose fsync has returned, run the senders, and prepare the journal."""
