@@ -8,6 +8,7 @@ import re
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
+from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self, get_type_hints
 
@@ -24,6 +25,8 @@ _ATTEMPTS_MAX: Final = 100
 #: The longest wait. It must stay well below a week, for which the result that counts the attempts
 #: is kept.
 _BACKOFF_MAX_S: Final = 86_400
+#: Django makes a back end for each task that a worker runs, and evaluating annotations is slow.
+_types_of: Final = cache(get_type_hints)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -86,7 +89,7 @@ class Config:
         values["wait_for_databases"] = _aliases(where, options.get("wait_for_databases", ()))
         if not isinstance(values.pop(SCHEDULES, {}), Mapping):
             raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
-        for name, kind in get_type_hints(cls).items():
+        for name, kind in _types_of(cls).items():
             if not isinstance(values[name], kind):
                 expected = getattr(kind, "__name__", kind)
                 raise ImproperlyConfigured(f"{where}: {name} must be a {expected}")
