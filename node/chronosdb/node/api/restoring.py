@@ -31,7 +31,7 @@ from chronosdb.wire import messages as m
 #: The events of one page, unless a single event is larger.
 _PAGE_BYTES: Final = 1024 * 1024
 #: The events of a page that are restored by one record, in steps of heavy work.
-_STEP_EVENTS: Final = 256
+_STEP_EVENTS: Final = 128
 
 
 class Restorer:
