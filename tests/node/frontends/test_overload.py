@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import encode_batch, session
@@ -24,7 +24,7 @@ MIB = 1024 * 1024
 
 @final
 class Gauge:
-    """The peak size of any outbox, in bytes."""
+    """The peak size of any output queue, in bytes."""
 
     most = 0
 
@@ -33,14 +33,14 @@ class Gauge:
 def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
     found = Gauge()
 
-    hold = Outbox.hold
+    hold = OutputQueue.hold
 
-    def measured(self: Outbox, frame: bytes):
+    def measured(self: OutputQueue, frame: bytes):
         result = hold(self, frame)
         found.most = max(found.most, self._nbytes)
         return result
 
-    monkeypatch.setattr(Outbox, "hold", measured)
+    monkeypatch.setattr(OutputQueue, "hold", measured)
     return found
 
 

@@ -40,8 +40,8 @@ async def crashes(node, poison, *, concurrency=1, topics=("t",), addresses=("",)
             async with event:
                 if event.message_id in poison:
                     for connection in connections:
-                        connection._outbox.push = lambda _: None
-                        connection._outbox.take_nowait()
+                        connection._outgoing.push = lambda _: None
+                        connection._outgoing.take_nowait()
                     life.cancel()
                 await trio.sleep(0.05)
 
@@ -375,8 +375,8 @@ async def test_an_event_that_was_only_reserved_is_never_blamed_for_a_crash(autoj
                 for event in await events.poll(reserve=True):
                     assert event.message_id != "0" or await event.start()
                 await trio.sleep(3)  # Renewals tell the node what has started.
-                connection._outbox.push = lambda _: None
-                connection._outbox.take_nowait()
+                connection._outgoing.push = lambda _: None
+                connection._outgoing.take_nowait()
                 life.cancel()
         await trio.sleep(0.6)
 

@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from chronosdb.node.peers.frames import Channel, framed
 from chronosdb.node.peers.listener import _HANDSHAKES_MAX
 from chronosdb.node.peers.membership import PeerInfo
-from chronosdb.node.peers.outbox import BYTES_MAX
+from chronosdb.node.peers.send_queue import BYTES_MAX
 from tests.node.peers.support import Node
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.memory_network import MemoryHosts

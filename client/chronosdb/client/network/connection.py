@@ -15,9 +15,9 @@ import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
+from chronosdb.client.network.frame_queue import FrameQueue
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.loan import Loan
-from chronosdb.client.network.outbox import Outbox
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
 from chronosdb.client.runtime.seams import discard_unsent_on_close
 from chronosdb.client.runtime.wall_clock import WallClock
@@ -98,7 +98,7 @@ class Connection:
         self._now_ms = now_ms
         #: Gets the node's time from each keep-alive ping.
         self._clock = clock
-        self._outbox = Outbox()
+        self._outgoing = FrameQueue()
         self._sinks: dict[int, Sink] = {}
         #: For each key of `_sinks`, a function that queues the requests to leave its group.
         self._leavers: dict[int, Callable[[], object]] = {}
@@ -154,7 +154,7 @@ class Connection:
         reply, accepted = self._register()
         if accepted:
             try:
-                self._outbox.push(self._encode(make_request(reply.request)))
+                self._outgoing.push(self._encode(make_request(reply.request)))
             except BaseException:
                 del self._pending[reply.request]
                 raise
@@ -168,7 +168,7 @@ class Connection:
         """Queue a request that is built only when it is sent, and return its response future."""
         reply, accepted = self._register()
         if accepted:
-            self._outbox.push(partial(self._encode_late, reply, make_request))
+            self._outgoing.push(partial(self._encode_late, reply, make_request))
         return reply
 
     def send_one_way(self, make: Callable[[], m.Message]) -> None:
@@ -177,7 +177,7 @@ class Connection:
         The callback `make` builds the message just before it is sent.
         """
         if self._loss is None:
-            self._outbox.push(lambda: self._encode(make()))
+            self._outgoing.push(lambda: self._encode(make()))
 
     def after_write(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the message that is being built has been written to the socket.
@@ -225,8 +225,8 @@ class Connection:
         in_use = self._pending or self._sinks or self._replays or self._loan or self._loss
         if in_use or anyio.current_time() < self._next_loan_s:
             return None
-        if self._outbox.is_idle and not self._session.cut:
-            recall = partial(self._outbox.push, b"")
+        if self._outgoing.is_idle and not self._session.cut:
+            recall = partial(self._outgoing.push, b"")
             self._loan = Loan.of(self._stream, self._next_request(), self._encode, recall)
         return self._loan
 
@@ -310,7 +310,7 @@ class Connection:
             await self._write_after_cancellation()
             raise
         finally:
-            self._outbox.abandon()
+            self._outgoing.abandon()
             self._lose(client_closed())
             if self._loan is not None:
                 self._loan.close(self.loss())
@@ -327,11 +327,11 @@ class Connection:
         if self._pending and anyio.current_time() > self._received_s + FLUSH_S:
             discard_unsent_on_close(self._stream)
         self._leave_groups()
-        queued = self._outbox.take_nowait()
-        self._outbox.push(queued + self._session.send(m.Closing("the client is done")))
+        queued = self._outgoing.take_nowait()
+        self._outgoing.push(queued + self._session.send(m.Closing("the client is done")))
         self._lose(error or client_closed())
         with anyio.move_on_after(FLUSH_S, shield=True):
-            await self._outbox.idle()
+            await self._outgoing.idle()
 
     async def discard(self, error: ConnectionLost) -> None:
         """Close a connection whose reader and writer tasks were never started."""
@@ -354,7 +354,7 @@ class Connection:
         if self._writing or self._loan or (self._loss is not None and not self.closed_by_client):
             return
         self._leave_groups()
-        data = self._outbox.take_nowait()
+        data = self._outgoing.take_nowait()
         self._lose(client_closed())
         if data:
             with (
@@ -384,7 +384,7 @@ class Connection:
     async def _write(self) -> None:
         with stream_errors("sending"):
             while True:
-                data = await self._outbox.take(WRITE_BYTES)
+                data = await self._outgoing.take(WRITE_BYTES)
                 self._writing = True
                 if self._loan is not None:
                     await self._end_loan(self._loan)

@@ -16,7 +16,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.views.outbox import Outbox
+from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.producers import Producers
 from chronosdb.wal import Log, MemoryKV, Record
 from chronosdb.wire import Event, EventBatch
@@ -117,7 +117,7 @@ class Republisher:
 
     def _read_transactions(self) -> None:
         """Find the ids that may have been replaced, and reject effects that were not relayed."""
-        outbox = Outbox(MemoryKV())
+        outbox = EffectOutbox(MemoryKV())
         producers = Producers(MemoryKV(), self._log, outbox)
         for record in self._log.scan(self._start.lsn):
             if _may_replace(record):

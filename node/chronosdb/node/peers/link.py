@@ -25,7 +25,7 @@ from chronosdb.node.peers.handshake import (
     Refused,
 )
 from chronosdb.node.peers.membership import PeerList
-from chronosdb.node.peers.outbox import SendQueue
+from chronosdb.node.peers.send_queue import SendQueue
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.addresses import split_address
@@ -82,7 +82,7 @@ class Link:
         #: Whether the last attempt completed a handshake.
         self._found = False
         #: None while disconnected; frames are then dropped.
-        self._outbox: SendQueue | None = None
+        self._outgoing: SendQueue | None = None
         self._problem = ""
         #: The secret that the peer accepted last.
         self._secret = context.me.secret
@@ -93,16 +93,16 @@ class Link:
     @property
     def is_up(self) -> bool:
         """Whether the link is connected."""
-        return self._outbox is not None
+        return self._outgoing is not None
 
     @property
     def has_capacity(self) -> bool:
         """Whether the send queue can take a large frame."""
-        return self._outbox is not None and self._outbox.has_capacity
+        return self._outgoing is not None and self._outgoing.has_capacity
 
     def send(self, channel: int, body: bytes) -> bool:
         """Queue a frame; return False if it is dropped."""
-        return self._outbox is not None and self._outbox.add(channel, body)
+        return self._outgoing is not None and self._outgoing.add(channel, body)
 
     async def run(self) -> None:
         """Connect, send queued frames and reconnect, until cancelled."""
@@ -216,26 +216,26 @@ class Link:
         return handshake.conclude(await read_frame(stream, reader))
 
     async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
-        self._outbox = SendQueue(stream, Sealer(keys.dialler))
+        self._outgoing = SendQueue(stream, Sealer(keys.dialler))
         self._found = True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         self._context.on_up(self._peer)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._ping, self._outbox)
-                nursery.start_soon(self._outbox.pump)
+                nursery.start_soon(self._ping, self._outgoing)
+                nursery.start_soon(self._outgoing.pump)
                 nursery.start_soon(_watch, stream, reader, Opener(keys.acceptor))
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
         finally:
-            self._outbox = None
+            self._outgoing = None
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
 
-    async def _ping(self, outbox: SendQueue) -> None:
+    async def _ping(self, outgoing: SendQueue) -> None:
         while True:
-            outbox.add(Channel.PING, b"")
+            outgoing.add(Channel.PING, b"")
             await wait_until(next_tick_s(_PING_S))
 
     def _report(self, problem: str) -> None:

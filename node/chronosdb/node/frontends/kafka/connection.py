@@ -18,7 +18,7 @@ from chronosdb.node.frontends.kafka.dispatch import Dispatcher
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT32
 from chronosdb.node.frontends.native.intake import Intake
-from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.runtime.budget import Share
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import drop_frames
@@ -69,7 +69,7 @@ class Connection:
         self._input = service.input
         self._output = service.output
         self._intake = Intake(service.input, self._scope.cancel)
-        self._outbox = Outbox(stream, service.output, self._scope.cancel, self._progress.set)
+        self._outgoing = OutputQueue(stream, service.output, self._scope.cancel, self._progress.set)
         #: The responses that wait for an earlier one.
         self._early = Share(service.output, self._scope.cancel)
         self._handshake_until_s = trio.current_time() + config.handshake_timeout_ms / 1000
@@ -84,7 +84,7 @@ class Connection:
                     nursery.start_soon(self._handle, receiver, nursery)
                     # Trio leaves a reference cycle if the body of a nursery raises.
                     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                        await self._outbox.pump(self._progress.set)
+                        await self._outgoing.pump(self._progress.set)
                     self._scope.cancel()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as broken:
             drop_frames(broken)
@@ -151,14 +151,14 @@ class Connection:
         self._scope.deadline = trio.current_time() + _CLOSE_S
         while self._slots:
             await self._progress.wait()
-        self._outbox.close()
+        self._outgoing.close()
 
     def _is_overloaded(self) -> bool:
         if self._input.is_tight and sum(slot.request_bytes for slot in self._slots) > _READ_BYTES:
             return True
-        if self._output.is_tight and self._outbox.is_backed_up:
+        if self._output.is_tight and self._outgoing.is_backed_up:
             return True
-        return len(self._slots) >= _UNANSWERED or self._outbox.overfull
+        return len(self._slots) >= _UNANSWERED or self._outgoing.overfull
 
     async def _finish(self, slot: _Slot, rest: Callable[[], Awaitable[bytes]]) -> None:
         self._respond(slot, await rest())
@@ -168,7 +168,7 @@ class Connection:
         while self._slots and (ready := self._slots[0].frame) is not None:
             self._input.used -= self._slots.popleft().request_bytes
             if ready:
-                self._outbox.hold(ready)
-                self._outbox.flush()
+                self._outgoing.hold(ready)
+                self._outgoing.flush()
         self._early.resize(sum(len(slot.frame or b"") for slot in self._slots))
         self._progress.set()

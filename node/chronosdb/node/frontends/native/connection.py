@@ -20,7 +20,7 @@ import trio
 from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.intake import Intake
-from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.frontends.native.relay import Relay
 from chronosdb.node.frontends.native.requests import Requests
 from chronosdb.node.runtime.agenda import Agenda, WakeQueue
@@ -102,11 +102,11 @@ class Connection:
         self._output = service.output
         self._scope = trio.CancelScope()
         self._intake = Intake(service.input, self._scope.cancel)
-        self._outbox = Outbox(stream, service.output, self._scope.cancel, self._has_room)
+        self._outgoing = OutputQueue(stream, service.output, self._scope.cancel, self._has_room)
         self._requests = Requests(
             service,
             welcome,
-            Sink(self._send, self._outbox.has_capacity, self._spawn, self._review_silence),
+            Sink(self._send, self._outgoing.has_capacity, self._spawn, self._review_silence),
             stream,
             partial(self._relay, relay),
         )
@@ -146,12 +146,12 @@ class Connection:
                     if reading.cancelled_caught:
                         self._requests.session.note_timeout()
                         self.close(_TIMED_OUT)
-                    self._outbox.close()
+                    self._outgoing.close()
                     self._scope.deadline = trio.current_time() + _CLOSE_TIMEOUT_S
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
             logger.debug("a client's connection broke")
         finally:
-            self._outbox.close()
+            self._outgoing.close()
             self._intake.close()
             self._next = None
             if self._protocol.state is State.OPEN and self._stream.has_lost_relay():
@@ -171,7 +171,7 @@ class Connection:
         self._send(m.Closing(reason[:MAX_REASON_CHARS]))
 
     async def _write(self) -> None:
-        await self._outbox.pump(self._progress.set)
+        await self._outgoing.pump(self._progress.set)
         self._scope.cancel()
 
     async def _read(self) -> None:
@@ -195,7 +195,7 @@ class Connection:
         """Queue the wakeup of the reading task, in the queue for requests or in that for closings."""
         if self._next is None or self._protocol.state is State.CLOSED:
             # The client is leaving, so more deliveries would only use up their events' attempts.
-            self._outbox.held = True
+            self._outgoing.held = True
             self._turns.closings.add(resume)
         else:
             self._turns.requests.add(resume)
@@ -218,11 +218,11 @@ class Connection:
         This is a callback of the poller. Any data shows that the client is alive, so deliveries
         that were paused for its silence resume.
         """
-        if self._outbox.closing:
+        if self._outgoing.closing:
             return True  # Do not buffer input that will never be handled.
         self._waiting_since_s = None
-        if self._outbox.held:
-            self._outbox.held = False
+        if self._outgoing.held:
+            self._outgoing.held = False
             self._probed_s = None
             if self._is_silent:
                 self._is_silent = False
@@ -331,7 +331,7 @@ class Connection:
 
     def _probe(self) -> None:
         """Ping a silent client, and pause its deliveries until it sends something."""
-        self._outbox.held = True
+        self._outgoing.held = True
         self._send(m.Ping(0))
 
     def _deadline_s(self) -> float:
@@ -365,10 +365,10 @@ class Connection:
     async def _handle(self, message: m.Message) -> None:
         """Handle a message in the reading task, and start a separate task for any slow part."""
         if isinstance(message, m.Closing):
-            self._outbox.close()
+            self._outgoing.close()
             return
         is_bulk = type(message) in _BULK
-        while is_bulk and self._output.is_tight and not self._outbox.ask_for_room():
+        while is_bulk and self._output.is_tight and not self._outgoing.ask_for_room():
             with trio.fail_after(self._options.idle_timeout_s):
                 await self._progress.wait()
         work = await self._requests.handle(message)
@@ -381,7 +381,7 @@ class Connection:
 
         def hand_over() -> None:
             self._is_relayed = True
-            self._outbox.mute()
+            self._outgoing.mute()
 
         if self._protocol.cut:
             raise ProtocolError("a client that names a node must wait for Welcome")
@@ -410,7 +410,7 @@ class Connection:
                 and (inflight_bytes > self._options.max_inflight_bytes or self._input.is_tight)
             )
             or self._requests.unanswered > _UNANSWERED
-            or self._outbox.overfull
+            or self._outgoing.overfull
         )
 
     def _send(self, message: m.Message) -> None:
@@ -419,24 +419,24 @@ class Connection:
         A `Closing` message is the last one, and starts the time limit for the client to read the
         rest.
         """
-        outbox = self._outbox
+        outgoing = self._outgoing
         is_closing = type(message) is m.Closing
-        if not outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
+        if not outgoing.closing and (self._protocol.state is not State.CLOSED or is_closing):
             frame = self._protocol.send(message)
-            if outbox.hold(frame):
+            if outgoing.hold(frame):
                 self._turns.soon(self._flush)
         if is_closing:
-            outbox.close()
+            outgoing.close()
             self._scope.deadline = min(self._scope.deadline, trio.current_time() + _CLOSE_TIMEOUT_S)
 
     def _flush(self) -> None:
-        self._outbox.flush()
+        self._outgoing.flush()
         # The reading task may be waiting for these responses to be written.
         if self._waiting_since_s is None:
             self._progress.set()
 
     def _has_room(self) -> None:
-        """Resume reading and deliveries, because the outbox may have room again."""
+        """Resume reading and deliveries, because the output queue may have room again."""
         self._progress.set()
-        if not self._outbox.closing:
+        if not self._outgoing.closing:
             self._requests.session.wake()

@@ -47,7 +47,7 @@ def size_in_memory(entry: Entry) -> int:
     return _ENTRY_BYTES + len(entry.batch) + (len(offset.metadata) if offset else 0)
 
 
-class Outbox(View):
+class EffectOutbox(View):
     """The queue of outgoing effects for each target, and the last effect received from each source."""
 
     def __init__(self, store: KeyValue) -> None:

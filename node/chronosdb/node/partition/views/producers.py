@@ -13,7 +13,7 @@ from chronosdb.node.partition.stored.producer_records import Producer, Status
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.relay_records import KafkaEntry, Serial
 from chronosdb.node.partition.stored.view import Changes, Cut, View
-from chronosdb.node.partition.views.outbox import Outbox, size_in_memory
+from chronosdb.node.partition.views.outbox import EffectOutbox, size_in_memory
 from chronosdb.wal import KeyValue, Log, Record
 from chronosdb.wire.messages import LogName
 
@@ -49,7 +49,7 @@ _decode: Final = msgspec.msgpack.Decoder(
 class Producers(View):
     """The view of PRODUCERS and HOLD records. Transactional ids are known by a 16-byte key."""
 
-    def __init__(self, store: KeyValue, log: Log, outbox: Outbox) -> None:
+    def __init__(self, store: KeyValue, log: Log, outbox: EffectOutbox) -> None:
         self._store = store
         self._log = log
         self._outbox = outbox

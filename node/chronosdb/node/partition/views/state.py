@@ -39,7 +39,7 @@ from chronosdb.node.partition.views.hidden import HiddenEvents
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.old_events import OldEvents
-from chronosdb.node.partition.views.outbox import Outbox
+from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
 from chronosdb.node.partition.views.stored_results import StoredResults
@@ -185,7 +185,7 @@ class PartitionState:
         self.dedup = add(b"", lambda rows: DedupIndex(rows, *sources))
         self.results = add(_RESULTS, StoredResults)
         self.groups = add(b"group:", lambda rows: Groups(rows, hidden))
-        self.outbox = add(_OUTBOX, Outbox)
+        self.outbox = add(_OUTBOX, EffectOutbox)
         self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
         self.outcomes = add(b"outcome:", Outcomes)
         self.carried = add(b"carried:", lambda rows: CarryIndex(rows, log))

@@ -19,7 +19,7 @@ from chronosdb.client.runtime.signal import event_factory
 Outgoing: TypeAlias = bytes | Callable[[], bytes]
 
 
-class Outbox:
+class FrameQueue:
     """A queue of frames to send. The connection's limit on requests in flight bounds its size."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ _FREE_BYTES: Final = 4096
 _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
 
-class Outbox:
+class OutputQueue:
     """A queue of outgoing frames. Invariant: `_nbytes` counts all bytes not yet written.
 
     A queue of more than `_FREE_BYTES` is charged to the node's budget, which calls `evict` to close

@@ -1,11 +1,11 @@
-"""Immediate and coalesced writes of a connection's outbox."""
+"""Immediate and coalesced writes of a connection's queue."""
 
 from __future__ import annotations
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.testing.network import BUFFER_BYTES, MemoryStream, stream_pair
 
@@ -23,19 +23,19 @@ def overheard(stream: MemoryStream) -> list[bytes]:
 
 async def test_a_flushed_frame_is_written_without_the_pump() -> None:
     stream, client = stream_pair()
-    outbox = Outbox(stream, Budget(), ignore, ignore)
-    outbox.hold(b"one")
-    outbox.flush()
+    queue = OutputQueue(stream, Budget(), ignore, ignore)
+    queue.hold(b"one")
+    queue.flush()
     assert await client.receive_some() == b"one"
 
 
 async def test_a_flushed_frame_takes_queued_ones_with_it() -> None:
     stream, _ = stream_pair()
     writes = overheard(stream)
-    outbox = Outbox(stream, Budget(), ignore, ignore)
-    outbox.hold(b"one")
-    outbox.hold(b"two")
-    outbox.flush()
+    queue = OutputQueue(stream, Budget(), ignore, ignore)
+    queue.hold(b"one")
+    queue.hold(b"two")
+    queue.flush()
     assert writes == [b"onetwo"]
 
 
@@ -43,30 +43,30 @@ async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> 
     del clock
     stream, _ = stream_pair()
     writes = overheard(stream)
-    outbox = Outbox(stream, Budget(), ignore, ignore)
+    queue = OutputQueue(stream, Budget(), ignore, ignore)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.pump, lambda: None)
+        nursery.start_soon(queue.pump, lambda: None)
         await wait_all_tasks_blocked()
-        outbox.hold(b"one")
-        outbox.hold(b"two")
-        outbox.hold(b"three")
-        outbox.flush()
-        outbox.close()
+        queue.hold(b"one")
+        queue.hold(b"two")
+        queue.hold(b"three")
+        queue.flush()
+        queue.close()
     assert writes == [b"onetwothree"]
 
 
 async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     stream, client = stream_pair()
-    outbox = Outbox(stream, Budget(), ignore, ignore)
+    queue = OutputQueue(stream, Budget(), ignore, ignore)
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.pump, lambda: None)
-        outbox.hold(frame)
-        outbox.flush()
-        outbox.hold(b"end")
-        outbox.flush()
+        nursery.start_soon(queue.pump, lambda: None)
+        queue.hold(frame)
+        queue.flush()
+        queue.hold(b"end")
+        queue.flush()
         received = b""
         while not received.endswith(b"end"):
             received += await client.receive_some(None)
-        outbox.close()
+        queue.close()
     assert received == frame + b"end"
