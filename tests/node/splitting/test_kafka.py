@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from chronosdb.node.broker.relay import Relay
+from chronosdb.node.broker.relay import EffectRelay
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.raft.machine.view import FORMER_COUNT_MS
 from chronosdb.wire.errors import Overloaded
@@ -71,13 +71,13 @@ async def test_records_for_the_former_count_follow_their_keys_once_and_in_order(
 
 
 async def test_a_forwarded_record_is_acknowledged_only_once_it_has_arrived(clock, monkeypatch):
-    receive = Relay.receive
+    receive = EffectRelay.receive
 
     async def receive_late(*arguments):
         await trio.sleep(3)
         return await receive(*arguments)
 
-    monkeypatch.setattr(Relay, "receive", receive_late)
+    monkeypatch.setattr(EffectRelay, "receive", receive_late)
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 4)
         assert not (await raw.produce(record(b"first", key=KEY))).error_code
@@ -109,7 +109,7 @@ async def test_retries_add_no_copies_while_the_new_partition_is_out_of_reach(clo
     async with kafka_broker(clock) as (_, db, raw):
         await db.split_topic("t", 4)
         with monkeypatch.context() as patch:
-            patch.setattr(Relay, "receive", refuse)
+            patch.setattr(EffectRelay, "receive", refuse)
             for _ in range(3):
                 assert (await raw.produce(record(key=KEY))).error_code
         await trio.sleep(3)

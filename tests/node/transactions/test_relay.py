@@ -186,7 +186,7 @@ async def test_a_restored_cluster_continues_the_relay(autojump_clock, monkeypatc
 
     vault = Vault()
     with monkeypatch.context() as patch:
-        patch.setattr(relay.Relay if stalled == "_send" else relay, stalled, never)
+        patch.setattr(relay.EffectRelay if stalled == "_send" else relay, stalled, never)
         async with cluster(autojump_clock) as nodes, nodes.library() as db:
             await nodes.topic("out", 1)
             await send(db, "before")

@@ -53,7 +53,7 @@ from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.lazy import LazyApplication
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions, Turns
-from chronosdb.node.frontends.native.relay import Relay
+from chronosdb.node.frontends.native.relay import ConnectionRelay
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
@@ -165,7 +165,7 @@ class Node:
         self.mode: NodeMode | None = None
         #: The client operations; None until startup has built them.
         self.service: Service | None = None
-        self.relay: Relay | None = None
+        self.relay: ConnectionRelay | None = None
         #: Whether startup has finished, so that a stop must be graceful.
         self._serving = False
 
@@ -534,7 +534,7 @@ class Node:
             config.idle_timeout_ms / 1000,
         )
         relaying = Relaying(mode, is_on=config.relay_clients)
-        relay = self.relay = Relay(relaying.open_tunnel, self._input, self.output)
+        relay = self.relay = ConnectionRelay(relaying.open_tunnel, self._input, self.output)
 
         def welcome() -> m.Welcome:
             return m.Welcome(

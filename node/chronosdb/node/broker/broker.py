@@ -15,7 +15,7 @@ from chronosdb.node.broker.dead_letters import DeadLetterPublisher
 from chronosdb.node.broker.effect_gate import EffectGate
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
-from chronosdb.node.broker.relay import Relay
+from chronosdb.node.broker.relay import EffectRelay
 from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
     CursorBudget,
@@ -94,7 +94,7 @@ class Broker:
         self._changing = KeyedLock[str]()
         self.router = Router(self, metadata, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
-        self.relay = Relay(self, self.router)
+        self.relay = EffectRelay(self, self.router)
         self.effect_gate = EffectGate(metadata)
         self._cursors = CursorBudget(self._defaults.cursor_bytes)
         self._stopping = False

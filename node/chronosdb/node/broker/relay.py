@@ -106,7 +106,7 @@ class _Lane:
         return list(takewhile(lambda one: type(one[1]) is type(first[0][1]), first))
 
 
-class Relay:
+class EffectRelay:
     """Sends the outboxes of the partitions that this node leads, and receives those of others."""
 
     def __init__(self, topics: Topics, routes: router.Router) -> None:

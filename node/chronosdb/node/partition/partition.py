@@ -29,7 +29,7 @@ from chronosdb.node.partition.maintenance import maintenance
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.relay_gate import RelayGate
+from chronosdb.node.partition.relay_gate import EffectRelayGate
 from chronosdb.node.partition.standstill import Standstill
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.reader import first_since
@@ -144,7 +144,7 @@ class Partition:
         self._env = env
         self._closing = loop.closing
         self._max_batch_bytes = max_batch_bytes
-        self.relay_gate = RelayGate()
+        self.relay_gate = EffectRelayGate()
         self._stopping = False
         self.closed = trio.Event()  #: Set when the log is closed, after `stop`.
         self.counters = counters

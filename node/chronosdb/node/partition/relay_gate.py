@@ -11,7 +11,7 @@ import trio
 _POLL_S: Final = 0.02
 
 
-class RelayGate:
+class EffectRelayGate:
     """Counts the relay's steps, so that a backup can verify that its pause held."""
 
     def __init__(self) -> None:

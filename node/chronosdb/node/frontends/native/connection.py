@@ -21,7 +21,7 @@ from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.output_queue import OutputQueue
-from chronosdb.node.frontends.native.relay import Relay
+from chronosdb.node.frontends.native.relay import ConnectionRelay
 from chronosdb.node.frontends.native.requests import Requests
 from chronosdb.node.runtime.agenda import Agenda, WakeQueue
 from chronosdb.node.runtime.signal import Signal
@@ -91,7 +91,7 @@ class Connection:
         options: ConnectionOptions,
         turns: Turns,
         *,
-        relay: Relay,
+        relay: ConnectionRelay,
     ) -> None:
         self._stream = stream
         self._options = options
@@ -376,7 +376,7 @@ class Connection:
             await self._slow.acquire()
             self._spawn(partial(self._run_work, work, is_bulk=is_bulk))
 
-    async def _relay(self, relay: Relay, hello: m.Hello) -> None:
+    async def _relay(self, relay: ConnectionRelay, hello: m.Hello) -> None:
         """Leave the stream to another node for good. From then on, `close` just disconnects."""
 
         def hand_over() -> None:

@@ -25,7 +25,7 @@ _FINISH_S: Final = 5.0
 _BROKEN: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
-class Relay:
+class ConnectionRelay:
     """Relays a node's clients. `open_tunnel` connects to a named node, or raises ChronosError."""
 
     def __init__(
