@@ -26,7 +26,7 @@ _ATTEMPTS_MAX: Final = 100
 #: is kept.
 _BACKOFF_MAX_S: Final = 86_400
 #: Django makes a back end for each task that a worker runs, and evaluating annotations is slow.
-_types_of: Final = cache(get_type_hints)
+_types_of: Final[Callable[[type], dict[str, Any]]] = cache(get_type_hints)
 
 
 @dataclass(frozen=True, slots=True, repr=False)
