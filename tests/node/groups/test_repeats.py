@@ -70,6 +70,18 @@ async def test_a_lost_worker_is_named_with_its_running_jobs_and_not_its_buffer(c
     assert re.fullmatch(f"jobs will run again: {about} count=2 ids='a', 'b'", text)
 
 
+async def test_a_retried_dead_letter_is_named_by_the_id_that_its_handler_sees(clock, lines):
+    async with standalone(clock, "a") as (node, db):
+        async with db.consume("t", group="g", mode="shared") as events:
+            await (await events.receive()).dead_letter()
+        await trio.sleep(1)
+        assert await db.dlq.retry("t") == 1
+        async with busy_worker(node) as line:
+            await cut(line)
+            assert await counted(node) == {"worker_lost": 1}
+    assert lines()[-1].endswith("ids='a'")
+
+
 async def test_a_job_that_keeps_its_lease_is_not_reported(clock, lines):
     async with standalone(clock, "a") as (node, _), busy_worker(node) as line:
         await line.reset()

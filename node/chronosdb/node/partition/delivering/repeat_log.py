@@ -20,6 +20,7 @@ import trio
 from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
@@ -148,7 +149,11 @@ async def _read_ids(line: _Line) -> None:
         with suppress(WalError, OSError):
             while unread and left_bytes > 0:
                 _, pages = await events.at_positions(list(iter(unread)), READ_BYTES)
-                ids = [one for page in pages for one in page.batch.ids()]
+                ids = [
+                    as_published(page.batch, row)[1].message_id  # The id that the handler saw.
+                    for page in pages
+                    for row in range(page.batch.count)
+                ]
                 left_bytes -= len(ids) * events.event_bytes
                 line.ids += (repr(text_id(one)) for one in ids)
                 unread.remove(0, _positions(unread)[len(ids) - 1] + 1)
