@@ -18,9 +18,10 @@ from django.core.cache import CacheHandler
 from django.core.cache.backends.dummy import DummyCache
 from django.utils.functional import SimpleLazyObject
 
-from chronosdb.client import Worker, shared_threads
+from chronosdb.client import Event, Worker, shared_threads
 from chronosdb.client.runtime.asgiref_locals import ThreadLocals
 from tests.client.worker.support import run_for, worker_of
+from tests.support.waiting import until
 
 
 class Connection:
@@ -205,8 +206,9 @@ async def test_locals_that_calls_create_do_not_pile_up(db):
             Local().value = value = DummyCache("", {})
             alive.add(value)
 
-    await run_for(1, worker_of(handle), db, 6)
-    assert len(counts) == 6
+    await db.publish_many("t", [Event(payload=b"")] * 6)
+    async with worker_of(handle).running(db):
+        await until(lambda: len(counts) == 6, 60)  # Collections are slow in a large process.
     assert max(counts) <= 100
 
 
