@@ -155,6 +155,7 @@ export class Client {
     const { queued, retries, running } = options;
     const request = { path, query: { ...query, queued, retries, running } };
     const change = this.#api.call("DELETE /topics/{topic}/event", request);
+    this.#publisher.follow(topic, id, change);
     return (await change.then(({ outcome }) => outcome, outcomeOf)) as CancelOutcome;
   }
 
@@ -163,6 +164,7 @@ export class Client {
     checkFields("the new time", to, ["at", "after", "key"]);
     const request = { ...target(topic, id, to), body: encodeDue(to) };
     const change = this.#api.call("PATCH /topics/{topic}/event", request);
+    this.#publisher.follow(topic, id, change);
     return (await change.then(({ outcome }) => outcome, outcomeOf)) as RescheduleOutcome;
   }
 

@@ -29,6 +29,8 @@ interface Entry {
     independent?: true;
   };
   queuedAt: number;
+  /** Resolves when the earlier cancels and reschedules of its id have ended. */
+  follows: Promise<unknown> | undefined;
   resolve(result: Published): void;
   reject(error: unknown): void;
 }
@@ -65,6 +67,8 @@ export class Publisher {
   readonly #admission = new Admission(REQUESTS_MAX);
   readonly #lanes = new Map<string, Lane>();
   readonly #detours = new Map<string, Detours>();
+  /** The end of the unfinished changes to each event, by its topic and id. */
+  readonly #changes = new Map<string, Promise<unknown>>();
   #events = 0;
   #chars = 0;
 
@@ -72,11 +76,20 @@ export class Publisher {
     this.#api = api;
   }
 
+  /** Let later publishes of an id wait for a change, which would otherwise hit their events. */
+  follow(topic: string, id: string, change: Promise<unknown>): void {
+    const name = `${topic}/${id}`;
+    const ended = Promise.allSettled([this.#changes.get(name), change]).then(() => {
+      if (this.#changes.get(name) === ended) this.#changes.delete(name);
+    });
+    this.#changes.set(name, ended);
+  }
+
   async publish(topic: string, event: NewEvent, options: PublishOptions): Promise<Published> {
     checkOptions(topic, options);
     const json = encode(event, options);
     this.#checkRoom();
-    return this.#queue(topic, options, json);
+    return this.#queue(topic, options, json, event.id);
   }
 
   async publishMany(
@@ -98,7 +111,11 @@ export class Publisher {
     const stored: number[] = [];
     for (let first = 0; first < encoded.length; first += REQUEST_EVENTS) {
       const part = encoded.slice(first, first + REQUEST_EVENTS);
-      const outcomes = await Promise.allSettled(part.map((e) => this.#queue(topic, options, e)));
+      const outcomes = await Promise.allSettled(
+        part.map((json, n) =>
+          this.#queue(topic, options, json, (events[first + n] as NewEvent | undefined)?.id),
+        ),
+      );
       let failure: [number, unknown] | undefined;
       for (const [n, outcome] of outcomes.entries()) {
         if (outcome.status === "rejected") failure ??= [first + n, outcome.reason];
@@ -119,7 +136,8 @@ export class Publisher {
     }
   }
 
-  #queue(topic: string, given: PublishOptions, json: string): Promise<Published> {
+  #queue(topic: string, given: PublishOptions, json: string, id?: string): Promise<Published> {
+    const follows = id === undefined ? undefined : this.#changes.get(`${topic}/${id}`);
     const { acks, replace, if_pending, until } = given;
     const max_wait = duration("max_wait", given.max_wait);
     const idempotency_key = replace || if_pending ? randomUUID() : undefined;
@@ -132,7 +150,7 @@ export class Publisher {
     this.#events += 1;
     this.#chars += json.length;
     return new Promise<Published>((resolve, reject) => {
-      lane.waiting.push({ json, options, queuedAt: performance.now(), resolve, reject });
+      lane.waiting.push({ json, options, queuedAt: performance.now(), follows, resolve, reject });
     }).finally(() => {
       this.#events -= 1;
       this.#chars -= json.length;
@@ -151,7 +169,9 @@ export class Publisher {
         const mayJoin = this.#api.hasLevel4 || (acks === first.acks && replace === first.replace);
         return n > 0 && (bytes > REQUEST_BYTES || n === REQUEST_EVENTS || !mayJoin);
       });
-      await this.#send(lane, lane.waiting.splice(0, end < 0 ? Infinity : end));
+      const entries = lane.waiting.splice(0, end < 0 ? Infinity : end);
+      for (const { follows } of entries) if (follows) await follows;
+      await this.#send(lane, entries);
     }
     onEmpty();
   }

@@ -99,6 +99,17 @@ describe("publishing", { concurrency: true }, () => {
     assert.equal((await calls[3])?.offset, 4);
   });
 
+  it("does not overtake an earlier cancel of the same id", async (t) => {
+    const { db, topic } = await setUp(t);
+    const ids = Array.from({ length: 100 }, (_, n) => `e${n}`);
+    const renew = (id: string) => [
+      db.cancel(topic, id),
+      db.publish(topic, { id, json: 1, at: LATER }, { replace: true }),
+    ];
+    await Promise.all(ids.flatMap(renew));
+    assert.equal(await db.countPending(topic), 100);
+  });
+
   it("replaces a pending event", async (t) => {
     const { db, topic } = await setUp(t);
     await db.publish(topic, { id: "a", json: 1, at: LATER });
