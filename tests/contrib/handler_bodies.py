@@ -222,7 +222,8 @@ async def _beside_subtask(wait):
 
 
 def subtask_and_thread():
-    return _beside_subtask(lambda is_over: anyio.to_thread.run_sync(is_over.wait))
+    # From anyio 4.17, a plain task's cancellation waits for the thread, which must end by itself.
+    return _beside_subtask(lambda is_over: anyio.to_thread.run_sync(is_over.wait, 2))
 
 
 def subtask_and_shield():
