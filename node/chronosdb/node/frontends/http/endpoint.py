@@ -61,7 +61,8 @@ class Endpoint:
     def arguments(self, path: dict[str, str], query: dict[str, str], body: bytes) -> dict[str, Any]:
         """Validate a request and return the handler's arguments, or raise InvalidArgument."""
         given = {name: msgspec.json.encode(v) for name, v in (path | {"query": query}).items()}
-        given["body"] = body or b"{}"
+        # A generated Go client sends null for a body that its caller has left out.
+        given["body"] = b"{}" if not body or body.strip() == b"null" else body
         arguments = {}
         for name, raw in given.items():
             if name in self._decoders:
