@@ -74,6 +74,12 @@ async def test_a_mistake_is_explained_and_stores_nothing(api):
     assert await api.pages("/topics/t/replay") == []
 
 
+async def test_null_stands_for_a_body_that_is_left_out(api):
+    created = await api.send("PUT", "/topics/new", content="null\n", headers=JSON)
+    assert created.json()["partitions"] == 1
+    assert (await api.send("POST", EVENTS, content="null", headers=JSON)).status_code == 400
+
+
 async def test_a_stalled_body_times_out_and_frees_its_memory(autojump_clock, monkeypatch):
     monkeypatch.setattr(requests, "_BUFFERED_BYTES_MAX", 100)
 
