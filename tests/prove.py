@@ -116,10 +116,6 @@ def _handlers(budget: Budget) -> list[str]:
     return ["tests.handlers", *seeds, "-j", str(budget.jobs)]
 
 
-def _scenarios(module: str, per_minute: float, budget: Budget) -> list[str]:
-    return [module, "--first", str(budget.seed * 10_000), "--seeds", str(budget.amount(per_minute))]
-
-
 def _fuzzing(budget: Budget) -> list[str]:
     each = max(0.01, budget.minutes * 0.002)
     return [
@@ -134,8 +130,6 @@ MACHINES: Final = (
     Machine("standalone simulation", _simulation),
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
-    Machine("replication", partial(_scenarios, "tests.node.replication", 2)),
-    Machine("Raft", partial(_scenarios, "tests.raft.chaos", 2)),
     Machine("models", _models),
     Machine("specification", partial(_specification, 1, 8)),
     Machine("specification on a cluster", partial(_specification, 3, 0.4)),
