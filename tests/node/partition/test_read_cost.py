@@ -4,7 +4,9 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import pytest
+import trio
 
+from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
 from tests.node.partition.support import restart
@@ -104,12 +106,13 @@ async def test_events_are_read_before_they_are_due(clock, monkeypatch):
 
 
 @pytest.mark.long
-async def test_backlogs_without_an_index_are_scanned_one_at_a_time(clock):
+async def test_backlogs_without_an_index_are_scanned_one_at_a_time(clock, monkeypatch):
     topics = ["t", "u", "v"]
+    monkeypatch.setattr(Indexer, "run", staticmethod(trio.sleep_forever))
     async with topic_broker(clock) as (node, client):
         for topic in topics:
             await client.create_topic(topic)
-            await client.publish(*scattered(1000), topic=topic)
+            await client.publish(*scattered(), topic=topic)
         await node.advance(30_000)
         await restart(node, client)
         threads = partition_of(node, "t").events.resources.threads

@@ -156,7 +156,8 @@ class Fetcher:
             return due, self._lookup.read(reader, due.offsets, nbytes)
 
         is_backlog = only.total(runs) >= _BACKLOG_EVENTS
-        async with self.resources.scanning if is_backlog and self._may_scan else nullcontext():
+        is_scan = is_backlog and self._may_scan and self._state.index.unindexed_bytes > STEP_BYTES
+        async with self.resources.scanning if is_scan else nullcontext():
             scanned = self._lookup.scanned
             due, pages = await self.in_thread(read)
         if is_backlog:
