@@ -115,6 +115,8 @@ class ExtendLeases(Message, frozen=True, array_like=True, tag=690):
     ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
     worker: m.WorkerInfo | None
     cooperative: bool
+    #: How long the sender waits for each leader.
+    wait_ms: Annotated[int, Meta(gt=0, le=MAX_WAIT_MS)]
 
     def of_partition(self, index: int) -> SettleLeases:
         """Return the part of this request that concerns one partition."""

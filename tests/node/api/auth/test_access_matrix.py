@@ -36,7 +36,7 @@ CALLS = {
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
-    "extend_leases": ("consume group", (ExtendLeases("t", "g", {}, 1, None, False), 1)),
+    "extend_leases": ("consume group", (ExtendLeases("t", "g", {}, 1, None, False, 1),)),
     "read_replay": ("read topic", (REPLAY,)),
     "grant_credits": ("consume session", (1, 1)),
     "report_buffered": ("consume session", (1, 1, memoryview(b""))),

@@ -73,9 +73,9 @@ class StatelessOperations(BaseSession):
         return await self._backend.puller.settle(request)
 
     @operation(Action.CONSUME, _group, ExtendLeases)
-    async def extend_leases(self, request: ExtendLeases, wait_ms: int) -> dict[int, LeasesLost]:
+    async def extend_leases(self, request: ExtendLeases) -> dict[int, LeasesLost]:
         """Extend pulled events, and return a result for each partition that answered in time."""
-        return await self._backend.puller.extend(request, wait_ms)
+        return await self._backend.puller.extend(request)
 
     @operation(Action.READ, _topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:

@@ -130,7 +130,7 @@ class Puller:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return await self._router.request(leader, request, LeasesLost, PULL)
 
-    async def extend(self, request: ExtendLeases, wait_ms: int) -> dict[int, LeasesLost]:
+    async def extend(self, request: ExtendLeases) -> dict[int, LeasesLost]:
         """Send each leader one request for all its partitions, and return their results.
 
         A partition is left out if it has no leader, or one that does not answer within `wait_ms`.
@@ -151,7 +151,7 @@ class Puller:
         async def ask(node: str) -> None:
             part = replace(request, leases={index: request.leases[index] for index in led[node]})
             try:
-                with trio.move_on_after(wait_ms / 1000):
+                with trio.move_on_after(request.wait_ms / 1000):
                     answer = await self._router.request(node, part, LeasesExtended, PULL)
                     results.update(answer.partitions)
             except ChronosError as error:

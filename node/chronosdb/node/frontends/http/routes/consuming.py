@@ -259,8 +259,8 @@ async def extend(call: Call, topic: Name, group: Name, body: Extension) -> Stopp
         parsed = _parse_all(topic, group, body)
         leases = {index: list(some) for index, some in parsed.items()}
         cooperative = bool(body.worker and body.worker.cooperative)
-        request = ExtendLeases(topic, group, leases, ms, _info(body.worker), cooperative)
-        stopping = _conclude(parsed, await call.session.extend_leases(request, wait_ms))
+        request = ExtendLeases(topic, group, leases, ms, _info(body.worker), cooperative, wait_ms)
+        stopping = _conclude(parsed, await call.session.extend_leases(request))
     return Stopping(stopping) if stopping else None
 
 
