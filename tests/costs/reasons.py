@@ -77,6 +77,7 @@ EXEMPT = {
     ),
     **_named("celery.terminate celery.discard_all", "It is a `revoke` or a `purge`."),
     "tail": "It opens its streams in the background, so its count is not exact.",
+    "http.watch_leases": "It waits. All watches of a node share one poll of each leader.",
     "http.leave": "It ends a worker's pulls, once in its life.",
     "outbox.create_table": "It needs no node.",
 }

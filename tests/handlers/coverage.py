@@ -42,7 +42,7 @@ EXERCISED = {
     **_named("consume mode.ordered", "batches"),
     **_named("mode.shared mode.keyed mode.fair", "async"),
     **_named("pull ack nack extend", "pull"),
-    **_named("claim release leave", "typescript"),
+    **_named("claim release leave watch_leases", "typescript"),
     **_named("webhooks.create create_webhook webhooks.list list_webhooks", "webhook"),
     **_named("contrib.celery", "celery"),
     **_named("contrib.django", "django"),

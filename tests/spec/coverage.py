@@ -126,6 +126,7 @@ EXEMPT = {
     **_named("cancel_split", "It leaves what a split that is given up does."),
     **_named("extend", "A lease's length is a matter of timing."),
     **_named("evict_member", "Frozen workers are in tests/handlers."),
+    **_named("watch_leases", "It changes nothing, and only tells a worker when to renew."),
     **_named("claim leave", "Crashes and lost responses of workers are in tests/conformance."),
     **_named(
         "list_webhooks create_webhook get_webhook update_webhook rotate_webhook delete_webhook",

@@ -7,7 +7,7 @@ import openapiTS, { astToString } from "openapi-typescript";
 const USED = `
   whoami list_topics create_topic get_topic update_topic delete_topic create_group update_group
   publish_batch get_event_by_query cancel_event_by_query reschedule_event_by_query
-  get_story list_events count_events pull ack nack release extend claim leave
+  get_story list_events count_events pull ack nack release extend watch_leases claim leave
   list_dead_letters retry_dead_letters purge_dead_letters replay cancel_events
   list_schedules put_schedule get_schedule delete_schedule
   pause_schedule resume_schedule trigger_schedule

@@ -2,8 +2,6 @@
 import { ChronosError, isRetryable } from "./errors.js";
 import { afterIdle, performance } from "./timers.js";
 
-const WAITING_MAX = 100_000;
-
 /** When a call gives up, as a time of `performance.now()`. */
 export interface Deadline {
   at: number;
@@ -18,12 +16,6 @@ export class Admission {
 
   constructor(limit: number) {
     this.#free = limit;
-  }
-
-  checkRoom(): void {
-    if (this.#waiting.size < WAITING_MAX) return;
-    const message = `${WAITING_MAX} calls are waiting for their turn; await some first`;
-    throw new ChronosError("overloaded", message, { retryable: true, details: { sent: false } });
   }
 
   /** Make a request in its turn. While earlier ones are being served, `deadline` is put off. */

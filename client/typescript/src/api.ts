@@ -97,7 +97,7 @@ export class Api {
     return (this.#level ?? 0) >= 4;
   }
 
-  /** Whether the cluster has feature level 7: independent events, and extensions with a wait. */
+  /** Whether the cluster has feature level 7: independent events, watches, and `wait` in `extend`. */
   get hasLevel7(): boolean {
     return (this.#level ?? 0) >= 7;
   }
@@ -112,7 +112,6 @@ export class Api {
     attempt: (attemptMs: number) => Promise<T>,
     { allow = () => true, timeoutMs = this.timeoutMs, admission = this.#calls }: Retry = {},
   ): Promise<T> {
-    admission?.checkRoom();
     const deadline = { at: performance.now() + timeoutMs };
     const leftMs = () => Math.max(1, Math.ceil(deadline.at - performance.now()));
     // Leave time for another node, if this one is silent.

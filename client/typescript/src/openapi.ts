@@ -274,6 +274,23 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/topics/{topic}/groups/{group}/watch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Wait until an `extend` may have news for a worker: a stop, a reset or a change of leader. */
+        post: operations["watch_leases"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/topics/{topic}/groups/{group}": {
         parameters: {
             query?: never;
@@ -997,6 +1014,17 @@ export interface components {
             wait?: (number | string) | null;
             /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
             worker?: components["schemas"]["WorkerName"] | null;
+        };
+        /**
+         * RenewalInterval
+         * @description How rarely a worker may extend its leases while its next watch is open.
+         */
+        RenewalInterval: {
+            /**
+             * Format: int64
+             * @description Half of `lease_grace`, or 0 if this node cannot watch now.
+             */
+            interval_ms: number;
         };
         /**
          * GroupControls
@@ -2560,6 +2588,61 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    watch_leases: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": {
+                    /** @description The `worker` of the pulls. */
+                    worker: components["schemas"]["WorkerName"];
+                    /**
+                     * @description How long to wait for news, at most 60 s. Seconds, or text such as "1h30m".
+                     * @default 0
+                     */
+                    wait?: number | string;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["RenewalInterval"];
+                };
             };
             /** @description An error. */
             503: {

@@ -1,5 +1,6 @@
 // Many calls, refused events and leases at once, also with nodes below feature level 7.
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Admission } from "../src/admission.js";
@@ -122,6 +123,37 @@ describe("a worker's leases", { concurrency: true }, () => {
     assert.deepEqual([...lost], [0]);
     open();
   });
+
+  for (const [when, answer, expected] of [
+    ["rarely during a watch", [200, '{"interval_ms":3600000}'], 1],
+    ["often if a node cannot watch", [200, '{"interval_ms":0}'], 4],
+    ["often if a proxy refuses watches", [403, "forbidden"], 4],
+  ] as const) {
+    it(`are renewed ${when}, and a stop arrives`, async (t) => {
+      const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: "1h" } });
+      await db.publish(topic, { id: "a", json: 1 });
+      const news = gate();
+      let renewals = 0;
+      let watches = 0;
+      const url = await intercept({}, async (path) => {
+        if (path.endsWith("/extend") && watches > 0) renewals++;
+        if (!path.endsWith("/watch")) return undefined;
+        if (watches++ > 0) await news.opened;
+        return [...answer];
+      });
+      (await client(t, url)).worker(topic, "g", (_, { signal }) => once(signal, "abort"));
+      if (expected > 1) await until(() => renewals >= expected);
+      else {
+        await until(() => watches === 2);
+        const before = renewals;
+        await sleep(3000);
+        assert(renewals - before <= expected);
+      }
+      await db.cancel(topic, "a", { running: true });
+      news.open();
+      await outcome(db, topic, "a", "stopped");
+    });
+  }
 
   it("are reported if they run out while an ack is on its way", async (t) => {
     const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: 2000 } });

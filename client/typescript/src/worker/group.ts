@@ -94,6 +94,12 @@ export class Group {
     return this.#api.hasLevel7;
   }
 
+  /** Whether the nodes serve watches, and one may last long enough to save requests. */
+  get canWatch(): boolean {
+    const isLong = this.#wait.ms(this.#api.isProxied) > 2 * SHORT_WAIT_MS;
+    return isLong && this.#api.hasLevel7 && !this.#requests.signal.aborted;
+  }
+
   get nodes(): number {
     return this.#api.nodes;
   }
@@ -160,6 +166,21 @@ export class Group {
     const request = { ...this.#common, body, dedicated: true, slow: timing.slow };
     const route = "POST /topics/{topic}/groups/{group}/extend";
     return { ...(await this.#api.once(route, request, timing.timeoutMs)) }; // A 204 has no body.
+  }
+
+  /** Make one attempt to watch the leases, and return how rarely they may be renewed meanwhile. */
+  async watch({ waits, signal }: { waits: boolean; signal: AbortSignal }): Promise<number> {
+    const waitMs = waits ? this.#wait.ms(this.#api.isProxied) : 0;
+    const body = { worker: this.#worker, wait: `${waitMs}ms` };
+    const request = { path: this.#path, body, dedicated: true, signal };
+    const route = "POST /topics/{topic}/groups/{group}/watch";
+    const sentAt = performance.now();
+    try {
+      return (await this.#api.once(route, request, waitMs + OVERTIME_MS)).interval_ms;
+    } catch (error) {
+      this.#wait.failed(error, performance.now() - sentAt);
+      throw error;
+    }
   }
 
   /** Send a verdict. `onSent` is called for each attempt. */

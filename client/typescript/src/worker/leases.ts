@@ -5,7 +5,7 @@ import { ChronosError } from "../errors.js";
 import { withId, type Delivery } from "../events.js";
 import { clearInterval, performance, setInterval } from "../timers.js";
 import type { Group } from "./group.js";
-import { Renewals, term } from "./renewals.js";
+import { Renewals } from "./renewals.js";
 
 export interface Lease {
   readonly event: Delivery;
@@ -21,7 +21,7 @@ export interface Lease {
   /** `uncountedMs()` when the event's pull began. */
   readonly uncountedMs: number;
   receipt: string;
-  renewAt: number;
+  renewedAt: number;
   endsAt: number;
   /**
    * Until this time, the call goes on even if the lease has run out, because no node was serving.
@@ -86,7 +86,7 @@ export class Leases {
   ): Lease | undefined {
     if (this.#finished.has(receipt)) return undefined;
     const receivedAt = performance.now();
-    const times = term(receivedAt, delivery.lease_ms);
+    const times = { renewedAt: receivedAt, endsAt: receivedAt + delivery.lease_ms };
     this.#tickWithin(delivery.lease_ms / 20);
     const known = this.#held.get(placeOf(delivery));
     if (known) {
@@ -149,6 +149,11 @@ export class Leases {
   }
 
   close(): void {
+    this.#stopTicking();
+    this.#renewals.close();
+  }
+
+  #stopTicking(): void {
     clearInterval(this.#timer);
     this.#tickMs = Infinity;
   }
@@ -167,7 +172,7 @@ export class Leases {
 
   /** Report the leases that have run out, and renew the others. */
   #tick(): void {
-    if (this.#held.size + this.#finished.size === 0) this.close();
+    if (this.#held.size + this.#finished.size === 0) this.#stopTicking();
     const live = [...this.#held.values()].filter(
       (lease) => performance.now() < (lease.excusedUntil ?? 0) || this.check(lease),
     );

@@ -7,14 +7,17 @@ import { ChronosError, isRetryable } from "../errors.js";
 import { performance } from "../timers.js";
 import { lostReceipts, RECEIPTS_MAX, type Group, type Timing } from "./group.js";
 import type { Lease } from "./leases.js";
+import { Watch } from "./watch.js";
 
 const EXTENSION_MS_MAX = 12 * 3_600_000;
 /**
- * The longest time between renewals. A new leader withholds an event only for its `lease_grace`,
- * and a renewal must arrive in that time to keep the lease. Its response also tells of a stop,
- * which must reach the handler within a second.
+ * The longest time between renewals without a watch. A new leader withholds an event only for its
+ * `lease_grace`, and a renewal must arrive in that time to keep the lease. Its response also tells
+ * of a stop, which must reach the handler within a second.
  */
 const RENEWAL_MS_MAX = 600;
+/** With a watch, at most this share of a lease passes between renewals. */
+const WATCHED_SHARE = 1 / 12;
 /** After a renewal has taken this long, a second one goes to another node or connection. */
 const SLOW_MS_MAX = 750;
 const ENDED =
@@ -38,6 +41,7 @@ interface Answer {
 export class Renewals {
   readonly #group: Group;
   readonly #host: Host;
+  readonly #watch: Watch;
   /** The partitions whose last renewal has failed at a node. */
   readonly #troubled = new Set<number>();
   /** Each lane's open renewal. It waits long, so that even a slow node's response counts. */
@@ -48,6 +52,11 @@ export class Renewals {
   constructor(group: Group, host: Host) {
     this.#group = group;
     this.#host = host;
+    this.#watch = new Watch(group);
+  }
+
+  close(): void {
+    this.#watch.abandon();
   }
 
   /** Renew all leases of each lane in which one is due. They are then due together. */
@@ -62,7 +71,9 @@ export class Renewals {
     for (const [lane, some] of lanes) {
       const first = this.#first.get(lane);
       const hasRoom = !first || (first.isSlow && !this.#second.has(lane));
-      if (hasRoom && some.some(({ renewAt }) => renewAt <= now)) void this.#send(lane, some);
+      const watchedMs = lane === "healthy" ? this.#watch.renewalMs : 0;
+      const isDue = some.some((lease) => lease.renewedAt + intervalMs(lease, watchedMs) <= now);
+      if (hasRoom && isDue) void this.#send(lane, some);
     }
   }
 
@@ -81,10 +92,14 @@ export class Renewals {
     if (isSecond) this.#second.add(lane);
     else this.#first.set(lane, state);
     const timeoutMs = isSecond ? 2 * slowMs : Math.min(ATTEMPT_MS, ms);
+    const notify = () => {
+      state.isSlow = true;
+      this.#watch.abandon();
+    };
     const timing = {
       timeoutMs,
       leadersMs: Math.ceil((lane === "healthy" ? slowMs : timeoutMs) * (2 / 3)),
-      slow: { afterMs: slowMs, notify: () => (state.isSlow = true) },
+      slow: { afterMs: slowMs, notify },
     };
     const requests = [];
     while (leases.length > 0) {
@@ -102,6 +117,8 @@ export class Renewals {
     let why = ENDED;
     try {
       answer = await this.#group.extend([...sent.keys()], ms, timing);
+      // A watch would end at once while a job is stopping, and saves nothing for short leases.
+      if (!answer.stop && ms * WATCHED_SHARE > RENEWAL_MS_MAX) this.#watch.open();
     } catch (error) {
       if (error instanceof ChronosError && lostReceipts(error)) answer = error.details;
       else if (!isRetryable(error)) {
@@ -129,10 +146,9 @@ export class Renewals {
         this.#host.onStop(lease);
       }
       if (receipt !== lease.receipt) continue;
-      const { renewAt, endsAt } = term(sentAt, ms);
-      lease.renewAt = Math.max(lease.renewAt, renewAt);
+      lease.renewedAt = Math.max(lease.renewedAt, sentAt);
       if (lost.has(receipt)) this.#host.onLost(lease, why);
-      else lease.endsAt = Math.max(lease.endsAt, endsAt);
+      else lease.endsAt = Math.max(lease.endsAt, sentAt + ms);
     }
   }
 }
@@ -145,10 +161,7 @@ function excuse(lease: Lease, ms: number): void {
   lease.excusedUntil = performance.now() + Math.max(ms, ATTEMPT_MS);
 }
 
-/**
- * Return when to renew a lease that begins at `from`, and when it ends. At least two thirds of it
- * are left for the renewal.
- */
-export function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
-  return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
+/** Return the time between a lease's renewals. At least two thirds of it are left for each. */
+function intervalMs({ event: { lease_ms: ms } }: Lease, watchedMs: number): number {
+  return Math.max(Math.min(ms / 3, RENEWAL_MS_MAX), Math.min(ms * WATCHED_SHARE, watchedMs));
 }

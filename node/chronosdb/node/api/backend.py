@@ -27,6 +27,7 @@ from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pulling.puller import Puller
 from chronosdb.node.groups.pulling.server import PullServer
+from chronosdb.node.groups.pulling.watcher import LeaseWatcher
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
@@ -71,6 +72,7 @@ class Backend:
     eraser: Eraser
     puller: Puller
     pull_server: PullServer
+    lease_watcher: LeaseWatcher
     schedules: Schedules
     splits: Splits
     stats: Stats

@@ -90,11 +90,12 @@ class Service:
         page.serve(backend.broker)
 
     async def run(self) -> None:
-        """Apply revocations to sessions and schedules, and remove idle pullers, until cancelled."""
+        """Apply revocations to sessions and schedules, and look after pullers, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._authenticator is not None:
                 nursery.start_soon(self._authenticator.run)
                 nursery.start_soon(self._backend.schedule_owners.run)
+            nursery.start_soon(self._backend.lease_watcher.run)
             await self._backend.pull_server.run()
 
     @property

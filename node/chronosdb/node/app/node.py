@@ -63,6 +63,7 @@ from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pulling.puller import Puller
 from chronosdb.node.groups.pulling.server import PullServer
+from chronosdb.node.groups.pulling.watcher import LeaseWatcher
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
 from chronosdb.node.health.hot_partition import hot_partition_notices
@@ -503,6 +504,7 @@ class Node:
             eraser=Eraser(broker, fanout, withdrawer),
             puller=Puller(broker, metadata, fanout, env.random, self.output),
             pull_server=PullServer(env.clock, broker, consumers, fanout, mode.may_lead),
+            lease_watcher=LeaseWatcher(broker, metadata, fanout, self._config.lease_grace_ms),
             schedules=schedules,
             splits=Splits(
                 metadata, broker, fanout, is_one_machine=mode.is_standalone, has_kafka=has_kafka

@@ -195,6 +195,11 @@ class Router:
         is_local = self.here(topic, index) is not None
         return self._fanout.me if is_local else self._remote_leader(topic, index)
 
+    def leaders(self, topic: str) -> set[str]:
+        """Return the nodes that lead some partition of a topic, or raise NotFound."""
+        leaders = self._topics.topic(topic).leaders
+        return set(leaders) - {""} if self._fanout.has_peers else {self._fanout.me}
+
     def here(self, topic: str, index: int, expected_count: int = 0) -> Partition | None:
         """Return the partition if this node leads it, or None if another node does.
 

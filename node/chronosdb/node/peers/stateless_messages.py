@@ -19,6 +19,8 @@ from chronosdb.wire.messages.stories import RawId
 
 MAX_PULL_EVENTS: Final = 1000
 MAX_WAIT_MS: Final = 60_000
+#: The most open watches of a node. They leave room for its other HTTP requests.
+MAX_LEASE_WATCHES: Final = 1024
 
 PullMode: TypeAlias = Literal["shared", "keyed", "fair"]
 Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
@@ -132,6 +134,36 @@ class LeasesExtended(Message, frozen=True, array_like=True, tag=691):
     partitions: dict[PartitionId, LeasesLost]
 
 
+class WatchLeases(Message, frozen=True, array_like=True, tag=692):
+    """Wait until a worker should renew its leases. The client's own node serves this."""
+
+    topic: Name
+    group: Name
+    worker: m.WorkerInfo
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+
+
+class AskLeaseNews(Message, frozen=True, array_like=True, tag=693):
+    """Ask a leader about the pulled events of some groups. This needs feature level 7."""
+
+    groups: Annotated[list[tuple[Name, Name]], Meta(max_length=MAX_LEASE_WATCHES)]
+
+
+class GroupNews(NamedTuple):
+    """What a leader knows about the pulled events of one group."""
+
+    #: Changes when the group is reset, and when the node gains or loses one of its partitions.
+    version: int
+    #: The workers that have a job to stop.
+    stopping: list[m.WorkerInfo]
+
+
+class LeaseNews(Message, frozen=True, array_like=True, tag=694):
+    """The response to `AskLeaseNews`, in the order of its groups."""
+
+    groups: list[GroupNews]
+
+
 class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
     """The numbers of events moved and refused, and where to continue (None if done)."""
 
@@ -181,5 +213,5 @@ class ReplayPage(Message, frozen=True, array_like=True, tag=246):
     by_key: bool = False
 
 
-StatelessRequest: TypeAlias = Pull | SettleLeases | ExtendLeases | m.Replay
-StatelessResponse: TypeAlias = Pulled | LeasesLost | LeasesExtended | ReplayPage
+StatelessRequest: TypeAlias = Pull | SettleLeases | ExtendLeases | AskLeaseNews | m.Replay
+StatelessResponse: TypeAlias = Pulled | LeasesLost | LeasesExtended | LeaseNews | ReplayPage

@@ -12,7 +12,7 @@ from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.operations.leaders import ChangeAt, ListLastLetters, RescheduleWhere
 from chronosdb.node.groups.kafka.values import Caller, Join
-from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases
+from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases, WatchLeases
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
 from tests.node.api.request_table import BATCH, REQUESTS, SPEC, SUBSCRIPTION
@@ -36,6 +36,7 @@ CALLS = {
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
+    "watch_leases": ("consume group", (WatchLeases("t", "g", m.WorkerInfo("c", "m", "h", 1), 0),)),
     "extend_leases": ("consume group", (ExtendLeases("t", "g", {}, 1, None, False, 1),)),
     "read_replay": ("read topic", (REPLAY,)),
     "grant_credits": ("consume session", (1, 1)),

@@ -60,6 +60,7 @@ NEEDS = {
         "consume group",
         {"worker": {"host": "h", "pid": 1, "member": "m"}, "serial": 1, "received": 0},
     ),
+    "watch_leases": ("consume group", {"worker": {"host": "h", "pid": 1}}),
     "extend": ("consume group", {"receipts": [], "lease": 1}),
     "list_groups": ("describe topic", None),
     "get_group": ("describe group", None),

@@ -21,6 +21,7 @@ from chronosdb.node.peers.stateless_messages import (
     Serial,
     SettleLeases,
     Verdict,
+    WatchLeases,
 )
 from chronosdb.wire import messages as m
 
@@ -37,6 +38,7 @@ __all__ = [
     "SettleLeases",
     "StatelessOperations",
     "Verdict",
+    "WatchLeases",
 ]
 
 
@@ -45,7 +47,10 @@ def _topic(_: object, request: m.Replay) -> Resource:
 
 
 def _group(
-    _: object, request: Pull | SettleLeases | ExtendLeases, *_args: object, **_options: object
+    _: object,
+    request: Pull | SettleLeases | ExtendLeases | WatchLeases,
+    *_args: object,
+    **_options: object,
 ) -> Resource:
     return Resource(Kind.GROUP, request.topic, request.group)
 
@@ -76,6 +81,11 @@ class StatelessOperations(BaseSession):
     async def extend_leases(self, request: ExtendLeases) -> dict[int, LeasesLost]:
         """Extend pulled events, and return a result for each partition that answered in time."""
         return await self._backend.puller.extend(request)
+
+    @operation(Action.CONSUME, _group, WatchLeases)
+    async def watch_leases(self, request: WatchLeases) -> int:
+        """Wait until a worker should renew; see `LeaseWatcher.watch`."""
+        return await self._backend.lease_watcher.watch(request)
 
     @operation(Action.READ, _topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:

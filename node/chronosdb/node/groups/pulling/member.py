@@ -17,7 +17,7 @@ from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, SettleLeases
+from chronosdb.node.peers.stateless_messages import GroupNews, Lease, LeasesLost, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.sched import Stage
@@ -64,6 +64,19 @@ class PullMember:
     def ready(self) -> list[Partition]:
         """Return the partitions that have an event to deliver."""
         return [one for one in self.subscription.partitions if one.deliveries.has_work(self._group)]
+
+    def news(self) -> GroupNews:
+        """Return what would make a worker renew its leases early."""
+        terms = []
+        stopping: dict[m.WorkerInfo, None] = {}
+        for partition in self.subscription.partitions:
+            if (group := partition.deliveries.opened_group(self._group)) is None:
+                continue
+            index = partition.id.partition
+            terms.append((index, group.host.epoch(), group.generation))
+            for run in group.saved.stopping:
+                stopping |= dict.fromkeys(self.subscription.holder(index, at) for at in range(*run))
+        return GroupNews(hash(frozenset(terms)), list(stopping))
 
     async def watch(self, node: str, wait_s: float) -> None:
         """Wait until an event is ready. This ends the earlier wait that `node` has abandoned."""
@@ -121,8 +134,8 @@ class PullMember:
 
     async def settle(self, leader: Partition, request: SettleLeases) -> LeasesLost:
         """Apply a verdict durably."""
-        progress = leader.deliveries.progress(self._group)
-        generation = None if progress is None else leader.deliveries.generation(self._group)
+        exists = self._group in leader.groups
+        generation = leader.deliveries.generation(self._group) if exists else None
         current = [lease for lease in request.leases if lease.generation == generation]
         lost = [lease for lease in request.leases if lease.generation != generation]
         replies = []

@@ -208,8 +208,7 @@ class Puller:
 
     def _leaders(self, topic: str) -> list[str]:
         """Return a topic's leaders in random order, so that no backlog starves the others."""
-        leaders = self._broker.topic(topic).leaders
-        nodes = set(leaders) - {""} if self._fanout.has_peers else {self._fanout.me}
+        nodes = self._router.leaders(topic)
         if not nodes:
             raise Overloaded(f"topic {topic!r} has no leader now; try again")
         return sorted(sorted(nodes), key=lambda _: self._random.random())

@@ -17,7 +17,10 @@ from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import (
+    AskLeaseNews,
     ExtendLeases,
+    GroupNews,
+    LeaseNews,
     LeasesExtended,
     LeasesLost,
     Pull,
@@ -61,6 +64,7 @@ class PullServer:
         fanout.serve(Pull, self._pull)
         fanout.serve(SettleLeases, self._settle)
         fanout.serve(ExtendLeases, self._extend)
+        fanout.serve(AskLeaseNews, self._news)
 
     async def run(self) -> None:
         """Remove idle members, which would keep their groups from being deleted, until cancelled."""
@@ -74,8 +78,7 @@ class PullServer:
                     self._consumers.leave(self._members.pop(key).subscription, orderly=True)
 
     async def _pull(self, node: str, request: Pull) -> Pulled:
-        if not self._has_lease():  # Another node may be leading, so "no events" would be a guess.
-            raise Overloaded(f"node {self._me} may not lead any partition now; try another node")
+        self._check_lease()
         key = (request.topic, request.group)
         frames = []
         async with self._member(key, request.mode or "shared", request.start) as member:
@@ -109,6 +112,16 @@ class PullServer:
                 except ChronosError:
                     continue  # The client is told that this partition is unreachable.
         return LeasesExtended(results)
+
+    async def _news(self, _node: str, request: AskLeaseNews) -> LeaseNews:
+        self._check_lease()
+        members = map(self._members.get, request.groups)
+        return LeaseNews([one.news() if one else GroupNews(0, []) for one in members])
+
+    def _check_lease(self) -> None:
+        """Refuse a question if another node may be leading, because "nothing" would be a guess."""
+        if not self._has_lease():
+            raise Overloaded(f"node {self._me} may not lead any partition now; try another node")
 
     async def _mode(self, key: GroupKey) -> PullMode:
         group = await self._broker.lookup(partial(self._broker.group, *key))

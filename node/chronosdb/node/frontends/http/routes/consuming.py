@@ -25,6 +25,7 @@ from chronosdb.node.api.operations.stateless import (
     Serial,
     SettleLeases,
     Verdict,
+    WatchLeases,
 )
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -70,6 +71,10 @@ class WorkerName(Input):
     client: Annotated[str, Meta(max_length=limits.MAX_CLIENT_NAME_CHARS)] | None = None
     member: Annotated[str, Meta(max_length=limits.MAX_MEMBER_CHARS)] | None = None
     cooperative: bool | None = None
+
+    def info(self) -> WorkerInfo:
+        """Return the name as nodes exchange it."""
+        return WorkerInfo(self.client or "http", self.member or "", self.host, self.pid)
 
 
 class PullOptions(Input):
@@ -169,6 +174,19 @@ class Stopping(Output):
     stop: list[str]
 
 
+class LeaseWatch(Input):
+    """A worker that has leases, and how long to wait for news of them."""
+
+    worker: WorkerName
+    wait: Duration = 0
+
+
+class RenewalInterval(Output):
+    """How rarely a worker may extend its leases while its next watch is open."""
+
+    interval_ms: int
+
+
 @routes.post(GROUP + "/pull", timeout_s=MAX_WAIT_MS / 1000 + 30)
 async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliveries:
     """Lease due events, creating the group if necessary."""
@@ -264,6 +282,14 @@ async def extend(call: Call, topic: Name, group: Name, body: Extension) -> Stopp
     return Stopping(stopping) if stopping else None
 
 
+@routes.post(GROUP + "/watch", timeout_s=MAX_WAIT_MS / 1000 + 30)
+async def watch_leases(call: Call, topic: Name, group: Name, body: LeaseWatch) -> RenewalInterval:
+    """Wait until an `extend` may have news for a worker: a stop, a reset or a change of leader."""
+    wait_ms = span_ms("wait", body.wait, MAX_WAIT_MS)
+    request = WatchLeases(topic, group, body.worker.info(), wait_ms)
+    return RenewalInterval(await call.session.watch_leases(request))
+
+
 async def _settle(
     call: Call,
     topic: str,
@@ -328,9 +354,7 @@ def _serial(body: PullOptions | Departure) -> Serial | None:
 
 
 def _info(name: WorkerName | None) -> WorkerInfo | None:
-    if name is None:
-        return None
-    return WorkerInfo(name.client or "http", name.member or "", name.host, name.pid)
+    return None if name is None else name.info()
 
 
 def _receipt(topic: str, group: str, partition: int, lease: Lease) -> str:
