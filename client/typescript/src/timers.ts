@@ -1,10 +1,12 @@
 // Node's own timers and clock. The package waits for real nodes, so it must not use the fake
 // timers of an application's tests.
-import { performance } from "node:perf_hooks";
+import hooks from "node:perf_hooks";
 import timers from "node:timers";
 import { scheduler } from "node:timers/promises";
 
-export { performance };
+// Fake timers shadow `now` on the object, and leave its prototype alone.
+const prototype = Object.getPrototypeOf(hooks.performance) as typeof hooks.performance;
+export const performance = { now: prototype.now.bind(hooks.performance) };
 
 type Name = "setTimeout" | "clearTimeout" | "setInterval" | "clearInterval" | "setImmediate";
 

@@ -6,6 +6,7 @@ import { describe, it, type TestContext } from "node:test";
 import { Choice } from "../src/choice.js";
 import { Link } from "../src/link.js";
 import { patientLookup } from "../src/names.js";
+import { performance } from "../src/timers.js";
 import { Cable, client, given, until } from "./support.js";
 
 /** Leave the first of some nodes twice. A frozen one accepts connections, and never responds. */

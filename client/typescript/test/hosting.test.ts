@@ -4,6 +4,7 @@ import type http from "node:http";
 import { describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { ChronosError, Client } from "../src/index.js";
+import { performance } from "../src/timers.js";
 import { client, fails, gate, intercept, outcome, setUp, until } from "./support.js";
 
 describe("a worker", () => {

@@ -16,6 +16,22 @@ it("fake timers hang no publish, call or ack", { timeout: 90_000 }, async (t) =>
   assert.equal((await db.story(topic, "a"))?.groups[0]?.state, "acked");
 });
 
+it("a fake clock ends no lease", { timeout: 90_000 }, async (t) => {
+  const { db, topic } = await setUp(t);
+  await db.publish(topic, { json: 1 });
+  const errors: unknown[] = [];
+  const { open, opened } = gate();
+  const later = performance.now() + 3_600_000;
+  const handler = () => {
+    t.mock.method(performance, "now", () => later);
+    open();
+  };
+  const worker = db.worker(topic, "g", handler, { onError: (error) => errors.push(error) });
+  await opened;
+  await worker.close();
+  assert.deepEqual(errors, []);
+});
+
 it("the package does not keep fake timers that were there first", async (t) => {
   const { db, topic } = await setUp(t);
   const program = `
