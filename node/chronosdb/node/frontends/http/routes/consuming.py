@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import struct
-import zlib
-from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections import defaultdict
-from contextlib import suppress
 from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
@@ -18,7 +13,6 @@ from chronosdb.node.api.operations.stateless import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
     ExtendLeases,
-    Lease,
     LeasesLost,
     Pull,
     PullMode,
@@ -39,6 +33,7 @@ from chronosdb.node.frontends.http.models import (
     column_fields,
     event_fields,
 )
+from chronosdb.node.frontends.http.receipts import Decoded, decode_receipts, encode_receipts
 from chronosdb.node.frontends.http.routes.groups import GROUP, group_position
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import (
@@ -47,20 +42,13 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.messages import DeliverSuspects, WorkerInfo
-from chronosdb.wire.text import quoted
 from chronosdb.wire.traces import bounded_reason, bounded_trace
 
 routes: Final = Routes("Consuming")
 
-#: A receipt holds the partition and the fields of a `Lease`, followed by a checksum.
-_RECEIPT: Final = struct.Struct("<HqHq")
-
-
 _Label: TypeAlias = Annotated[str, Meta(max_length=limits.MAX_LABEL_CHARS)]
 _Number: TypeAlias = Annotated[int, Meta(ge=0, lt=2**53)]
 _Receipts: TypeAlias = Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
-#: The receipts of a request, by partition and lease.
-_Parsed: TypeAlias = dict[int, dict[Lease, str]]
 
 
 class WorkerName(Input):
@@ -203,15 +191,15 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
         attempts = frame.attempts.cast("H")
         levels = frame.suspicion if isinstance(frame, DeliverSuspects) else None
         alone_ms = frame.alone_ms if isinstance(frame, DeliverSuspects) else 0
+        receipts = encode_receipts(topic, group, frame)
         for i, position in enumerate(frame.positions.cast("q")):
-            lease = Lease(position, attempts[i], frame.since_ms)
             events.append(
                 Delivery(
                     **event_fields(batch, i) | column_fields(frame, i),
                     state="fired",
                     partition=frame.partition,
-                    receipt=_receipt(topic, group, frame.partition, lease),
-                    attempt=lease.attempt,
+                    receipt=receipts[i],
+                    attempt=attempts[i],
                     position=position,
                     lease_ms=frame.lease_ms,
                     suspicion=levels[i] if levels and levels[i] else UNSET,
@@ -274,7 +262,7 @@ async def extend(call: Call, topic: Name, group: Name, body: Extension) -> Stopp
         call.require(Action.CONSUME, topic, group)
         if not (wait_ms := span_ms("wait", body.wait, MAX_WAIT_MS)):
             raise InvalidArgument('wait must leave the leaders time to answer, such as "500ms"')
-        parsed = _parse_all(topic, group, body)
+        parsed = decode_receipts(topic, group, body.receipts)
         leases = {index: list(some) for index, some in parsed.items()}
         cooperative = bool(body.worker and body.worker.cooperative)
         request = ExtendLeases(topic, group, leases, ms, _info(body.worker), cooperative, wait_ms)
@@ -305,7 +293,7 @@ async def _settle(
     call.require(Action.CONSUME, topic, group)
     if isinstance(body, Leases) and body.worker is not None:
         fields |= {"worker": _info(body.worker), "cooperative": bool(body.worker.cooperative)}
-    leases = _parse_all(topic, group, body)
+    leases = decode_receipts(topic, group, body.receipts)
     results: dict[int, LeasesLost] = {}
 
     async def settle(index: int) -> None:
@@ -322,7 +310,7 @@ async def _settle(
     return _conclude(leases, results)
 
 
-def _conclude(leases: _Parsed, results: dict[int, LeasesLost]) -> list[str]:
+def _conclude(leases: Decoded, results: dict[int, LeasesLost]) -> list[str]:
     """Return the receipts to stop. Raise an error unless the request was applied to all leases."""
     lost = sorted(leases[index][one] for index in results for one in results[index].leases)
     stopping = sorted(leases[index][one] for index in results for one in results[index].stopping)
@@ -355,26 +343,3 @@ def _serial(body: PullOptions | Departure) -> Serial | None:
 
 def _info(name: WorkerName | None) -> WorkerInfo | None:
     return None if name is None else name.info()
-
-
-def _receipt(topic: str, group: str, partition: int, lease: Lease) -> str:
-    """Encode a lease. The checksum keeps a damaged or misdirected receipt from acking anything."""
-    fields = _RECEIPT.pack(partition, *lease)
-    checksum = zlib.crc32(fields + f"{topic}/{group}".encode())
-    return urlsafe_b64encode(fields + checksum.to_bytes(4)).decode()
-
-
-def _parse_all(topic: str, group: str, body: Receipts) -> _Parsed:
-    leases: _Parsed = defaultdict(dict)
-    for receipt in body.receipts:
-        partition, lease = _parse(topic, group, receipt)
-        leases[partition][lease] = receipt
-    return leases
-
-
-def _parse(topic: str, group: str, receipt: str) -> tuple[int, Lease]:
-    with suppress(ValueError, struct.error):
-        partition, *fields = _RECEIPT.unpack_from(urlsafe_b64decode(receipt))
-        if receipt == _receipt(topic, group, partition, lease := Lease(*fields)):
-            return partition, lease
-    raise InvalidArgument(f"{quoted(receipt)} is not a receipt of group {group!r} of {topic!r}")
