@@ -62,7 +62,9 @@ async def test_a_stop_before_the_watch_ends_it_too(api):
 async def test_a_reset_ends_a_watch(api):
     await publish(api, 1)
     await lease(api, ANN)
-    assert (await watch(api, partial(api.post, GROUP + "/reset", to="earliest", force=True)))[0] < 0.6
+    assert (await watch(api, partial(api.post, GROUP + "/reset", to="earliest", force=True)))[
+        0
+    ] < 0.6
 
 
 async def test_a_watch_does_not_keep_its_topic_from_being_deleted(api):

@@ -20,7 +20,7 @@ from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import GroupNews, Lease, LeasesLost, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.gc_tuning import weakly
-from chronosdb.sched import Stage
+from chronosdb.sched import RunSet, Stage
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost
 
@@ -145,8 +145,9 @@ class PullMember:
             group = leader.deliveries.group(self._group)
             replies = ack_attempts(group, self.subscription, attempts)
         elif request.verdict == "extend":  # This writes nothing, so there is no reply to wait for.
+            extended = self._extend_held(leader, request, current)
             for lease in current:
-                if not self._apply(leader, request, lease, lambda _error: None):
+                if not (extended or self._apply(leader, request, lease, lambda _error: None)):
                     lost.append(lease)
                 elif lease.position in leader.groups[self._group].stopping:
                     stopping.append(lease)
@@ -161,6 +162,30 @@ class PullMember:
             if (error := await reply.get()) is not None:
                 raise error
         return LeasesLost(lost, stopping)
+
+    def _extend_held(self, leader: Partition, request: SettleLeases, leases: list[Lease]) -> bool:
+        """Extend leases by whole runs, if the worker holds all of them, and tell whether it does."""
+        attempts = {lease.attempt for lease in leases}
+        if request.claims or len(attempts) != 1:
+            return False
+        [attempt] = attempts
+        member = self.subscription
+        group = leader.deliveries.group(self._group)
+        positions = RunSet((lease.position, lease.position + 1) for lease in leases)
+        held = sum(
+            stop - start
+            for run in positions
+            for start, stop, lease in group.leases.leases(*run)
+            if lease.member == member.id and lease.attempt == attempt
+        )
+        holders = {member.holder(request.partition, lease.position) for lease in leases}
+        if held < positions.count or holders != {request.worker}:
+            return False
+        try:
+            group.extend(member, list(positions), attempt, request.ms or 0)
+        except LeaseLost:
+            return False
+        return True
 
     def _apply(self, leader: Partition, request: SettleLeases, lease: Lease, done: Outcome) -> bool:
         """Nack, release or extend a lease, and return whether it was still held."""
@@ -199,6 +224,7 @@ class PullMember:
             return False
         if request.claims:
             group.claim(member, runs, lease.attempt, lease.generation)
+            group.host.wake()
             if not group.leases.leases(*runs[0]):
                 return False  # It was erased or stopped, which only a started event may ignore.
         elif request.release == "unstarted":

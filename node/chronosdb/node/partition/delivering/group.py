@@ -833,7 +833,8 @@ class Group:
         ]
         if not any(held) and not self._was_erased(runs):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
-        self.host.wake()
+        if started or self.borrowed:  # Otherwise the turn at the former deadline is soon enough.
+            self.host.wake()
 
     def _was_erased(self, runs: Sequence[Run]) -> bool:
         """Tell whether some delivered events were erased, which ended their leases.
