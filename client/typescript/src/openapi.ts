@@ -990,6 +990,8 @@ export interface components {
         Receipts: {
             /** @description The `receipt` of each delivery. */
             receipts: string[];
+            /** @description The `worker` of the pull. The status is then 409 if another worker has been given some of the events since. Their acks still count. */
+            worker?: components["schemas"]["WorkerName"] | null;
         };
         /**
          * Stopping
@@ -1006,12 +1008,12 @@ export interface components {
          *     With `wait`, the node asks each leader once, and waits at most that long for it, or 3 s.
          */
         Extension: {
-            /** @description The `receipt` of each delivery. */
-            receipts: string[];
             /** @description How long from now the leases should last, at least. Seconds, or text such as "1h30m". */
             lease: number | string;
             /** @description How long to wait for the leaders of the partitions, at most 3 s. Seconds, or text such as "1h30m". */
             wait?: (number | string) | null;
+            /** @description The `receipt` of each delivery. */
+            receipts: string[];
             /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
             worker?: components["schemas"]["WorkerName"] | null;
         };
@@ -2433,8 +2435,6 @@ export interface operations {
         requestBody: {
             content: {
                 "application/json": {
-                    /** @description The `receipt` of each delivery. */
-                    receipts: string[];
                     /** @description The time until the next attempt, in place of the topic's backoff. Seconds, or text such as "1h30m". */
                     delay?: (number | string) | null;
                     /**
@@ -2467,6 +2467,8 @@ export interface operations {
                      * @default
                      */
                     traceback?: string;
+                    /** @description The `receipt` of each delivery. */
+                    receipts: string[];
                     /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
                     worker?: components["schemas"]["WorkerName"] | null;
                 };
@@ -2515,13 +2517,13 @@ export interface operations {
         requestBody: {
             content: {
                 "application/json": {
-                    /** @description The `receipt` of each delivery. */
-                    receipts: string[];
                     /**
                      * @description Whether a handler had the events. Only then does their `attempt` grow.
                      * @default false
                      */
                     started?: boolean;
+                    /** @description The `receipt` of each delivery. */
+                    receipts: string[];
                     /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
                     worker?: components["schemas"]["WorkerName"] | null;
                 };

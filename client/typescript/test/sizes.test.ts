@@ -10,6 +10,7 @@ import {
   client,
   fails,
   gate,
+  given,
   intercept,
   numbered,
   outcome,
@@ -166,6 +167,25 @@ describe("a worker's leases", { concurrency: true }, () => {
       await outcome(db, topic, "a", "stopped");
     });
   }
+
+  it("are reported if only their ack finds them with another worker", async (t) => {
+    const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: "1h" } });
+    await db.publish(topic, { json: 1 });
+    const cable = await Cable.lay();
+    cable.swallows = "extend";
+    const codes: string[] = [];
+    const onError = (error: unknown) => codes.push((error as ChronosError).code);
+    const repeated = gate();
+    const options = { onError, prefetch: 0 };
+    (await client(t, cable.url)).worker(topic, "g", () => repeated.opened, options);
+    await fetch(`${given("URL")}/api/v1/topics/${topic}/groups/g/release`, {
+      method: "POST",
+      headers: { "content-type": "application/json" },
+      body: JSON.stringify({ receipts: [await until(() => cable.receipt)] }),
+    });
+    db.worker(topic, "g", repeated.open);
+    assert.equal(await until(() => codes[0]), "lease_lost");
+  });
 
   it("are reported if they run out while an ack is on its way", async (t) => {
     const { db, topic } = await setUp(t, { settings: { ack_timeout_ms: 2000 } });

@@ -183,11 +183,15 @@ export class Group {
     }
   }
 
-  /** Send a verdict. `onSent` is called for each attempt. */
+  /**
+   * Send a verdict. `onSent` is called for each attempt. From feature level 7, an ack also throws if
+   * another worker has been given its event, although it counts.
+   */
   settle(receipts: string[], verdict: Verdict, onSent: () => void): Promise<undefined> {
     const common = { ...this.#common, onSent };
     if (verdict === "ack") {
-      const request = { ...common, body: { receipts } };
+      const worker = this.#api.hasLevel7 ? this.#worker : undefined;
+      const request = { ...common, body: { receipts, worker } };
       return this.#api.call("POST /topics/{topic}/groups/{group}/ack", request, AT_ONCE);
     }
     const own = { receipts, worker: this.#worker };

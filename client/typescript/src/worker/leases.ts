@@ -136,16 +136,16 @@ export class Leases {
     return false;
   }
 
-  /**
-   * Report the leases that had run out at a time when their acks had not arrived. A node accepts a
-   * late ack without comment, although another worker may have repeated the job.
-   */
+  /** Report the leases that had run out at a time when their acks had not arrived. */
   checkAcks(leases: Iterable<Lease>, at = performance.now()): void {
-    for (const lease of leases) {
-      if (!lease.awaitsAck || at < lease.endsAt) continue;
-      lease.awaitsAck = false;
-      this.#onLost(lease, lostError(RAN_OUT));
-    }
+    for (const lease of leases) if (lease.endsAt <= at) this.loseFinished(lease, RAN_OUT);
+  }
+
+  /** Report the loss of a lease whose call has succeeded, unless it was reported already. */
+  loseFinished(lease: Lease, why: string): void {
+    if (!lease.awaitsAck) return;
+    lease.awaitsAck = false;
+    this.#onLost(lease, lostError(why));
   }
 
   close(): void {

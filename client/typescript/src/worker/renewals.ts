@@ -20,7 +20,7 @@ const RENEWAL_MS_MAX = 600;
 const WATCHED_SHARE = 1 / 12;
 /** After a renewal has taken this long, a second one goes to another node or connection. */
 const SLOW_MS_MAX = 750;
-const ENDED =
+export const ENDED =
   "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
 
 /** Older nodes do not say which partition has failed. With them, each has a lane, by its number. */

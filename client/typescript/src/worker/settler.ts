@@ -4,6 +4,7 @@ import { nextTurn, performance, sleep } from "../timers.js";
 import { lostReceipts, NACKS_MAX, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
 import type { Lease, Leases } from "./leases.js";
 import type { Report } from "./options.js";
+import { ENDED } from "./renewals.js";
 
 /**
  * How long acks wait to be sent together. A request costs a node as much as a few hundred acks in
@@ -69,9 +70,11 @@ export class Settler {
           queue.unshift(...leases);
           continue;
         }
-        const failed = new Set(lostReceipts(error) ?? receipts);
-        for (const { event, receipt } of leases) {
-          if (failed.has(receipt)) this.#report(explained(error, verdict), event);
+        const lost = lostReceipts(error);
+        const failed = new Set(lost ?? receipts);
+        for (const lease of leases.filter(({ receipt }) => failed.has(receipt))) {
+          if (lost && verdict === "ack") this.#leases.loseFinished(lease, ENDED);
+          else this.#report(explained(error, verdict), lease.event);
         }
       }
       for (const lease of leases) this.#leases.forget(lease);

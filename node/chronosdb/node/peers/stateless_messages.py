@@ -91,7 +91,7 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     #: Makes a nack that does not count into a release, which records no failure. Nodes below 0.4.0
     #: ignore this, and the next field.
     release: Literal["unstarted", "interrupted"] | None = None
-    #: If given, a lease that another worker has pulled counts as lost.
+    #: If given, a lease that another worker has pulled counts as lost. Its ack is still applied.
     worker: m.WorkerInfo | None = None
     #: As in `Pull`, and whether an extension also claims the events.
     cooperative: bool = False

@@ -87,3 +87,18 @@ async def test_a_repeated_replace_stores_nothing_after_its_event_has_fired(autoj
             offsets.append((await api.post("/topics/t/events", **event))["offset"])
             await trio.sleep(1)
         assert offsets[0] == offsets[1] < offsets[2]
+
+
+@everywhere
+async def test_a_named_ack_counts_but_reports_that_another_worker_had_its_event(
+    autojump_clock, start
+):
+    async with start(autojump_clock) as (api, _):
+        await fired(api, 2)
+        kept, lost = await pull(api, limit=2, worker=ANN)
+        await settle(api, "release", [lost])
+        await pull(api, wait=1, worker=BOB)
+        answer = await settle(api, "ack", [kept, lost], 409, worker=ANN)
+        assert answer["details"]["lost"] == [lost["receipt"]]
+        assert await lag(api) == 0
+        await settle(api, "ack", [kept], worker=ANN)

@@ -224,6 +224,10 @@ _STORIES: Final = {
     "LeaseWatch.worker": "The `worker` of the pulls.",
     "LeaseWatch.wait": "How long to wait for news, at most 60 s.",
     "RenewalInterval.interval_ms": "Half of `lease_grace`, or 0 if this node cannot watch now.",
+    "Receipts.worker": (
+        "The `worker` of the pull. The status is then 409 if another worker has been given some of"
+        " the events since. Their acks still count."
+    ),
     "Departure.worker": "The `worker` of the pulls.",
     "WorkerName.member": "Tells the workers of one process apart.",
     "WorkerName.pid": "The process id.",

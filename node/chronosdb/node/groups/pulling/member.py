@@ -15,6 +15,7 @@ from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_lea
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
 from chronosdb.node.partition.delivering.endings import Reason
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import GroupNews, Lease, LeasesLost, Pull, SettleLeases
@@ -143,6 +144,7 @@ class PullMember:
         if request.verdict == "ack" and current:
             attempts = [(lease.position, lease.attempt) for lease in current]
             group = leader.deliveries.group(self._group)
+            lost += self._given_to_others(group, current, request.worker)
             replies = ack_attempts(group, self.subscription, attempts)
         elif request.verdict == "extend":  # This writes nothing, so there is no reply to wait for.
             extended = self._extend_held(leader, request, current)
@@ -163,6 +165,21 @@ class PullMember:
                 raise error
         return LeasesLost(lost, stopping)
 
+    def _given_to_others(
+        self, group: Group, leases: list[Lease], worker: m.WorkerInfo | None
+    ) -> list[Lease]:
+        """Return the leases whose events another worker has last pulled, or a subscriber has."""
+        if worker is None:
+            return []
+        member = self.subscription
+        positions = [lease.position for lease in leases]
+        taken = member.pulled_by_others(group.host.partition, positions, worker)
+        if group.queue.leased > group.queue.in_flight(member.id):
+            for at in positions:
+                if any(held.member != member.id for *_, held in group.leases.leases(at, at + 1)):
+                    taken.add(at)
+        return [lease for lease in leases if lease.position in taken]
+
     def _extend_held(self, leader: Partition, request: SettleLeases, leases: list[Lease]) -> bool:
         """Extend leases by whole runs, if the worker holds all of them, and tell whether it does."""
         attempts = {lease.attempt for lease in leases}
@@ -171,18 +188,20 @@ class PullMember:
         [attempt] = attempts
         member = self.subscription
         group = leader.deliveries.group(self._group)
-        positions = RunSet((lease.position, lease.position + 1) for lease in leases)
+        positions = [lease.position for lease in leases]
+        runs = RunSet((at, at + 1) for at in positions)
         held = sum(
             stop - start
-            for run in positions
+            for run in runs
             for start, stop, lease in group.leases.leases(*run)
             if lease.member == member.id and lease.attempt == attempt
         )
-        holders = {member.holder(request.partition, lease.position) for lease in leases}
-        if held < positions.count or holders != {request.worker}:
+        if held < runs.count or member.pulled_by_others(
+            request.partition, positions, request.worker
+        ):
             return False
         try:
-            group.extend(member, list(positions), attempt, request.ms or 0)
+            group.extend(member, list(runs), attempt, request.ms or 0)
         except LeaseLost:
             return False
         return True
@@ -198,8 +217,7 @@ class PullMember:
         if group.leases.leases(*runs[0]) != before:
             member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
-        holder = member.holder(request.partition, lease.position)
-        if request.worker is not None and holder not in {request.worker, member.worker}:
+        if member.pulled_by_others(request.partition, [lease.position], request.worker):
             return False
         try:
             if request.verdict != "extend" and request.release is None:

@@ -69,6 +69,16 @@ class PullSubscription(Subscription):
             self._emptied_s[message.partition] = trio.current_time() + _BUFFERED_S
         super().deliver(message, count)
 
+    def pulled_by_others(
+        self, partition: int, positions: list[int], worker: m.WorkerInfo | None
+    ) -> set[int]:
+        """Return the positions that another named process than `worker` has last pulled."""
+        if worker is None:
+            return set()
+        holders = self._holders[partition]
+        own = (worker, self.worker)
+        return {at for at in positions if holders.get(at, worker) not in own}
+
     def set_holder(self, partition: int, position: int, worker: m.WorkerInfo | None) -> None:
         """Record the process that has resumed a lease."""
         self._holders[partition][position] = worker or self.worker

@@ -108,16 +108,15 @@ class Deliveries(Output):
     unreachable: list[int] | UnsetType = UNSET
 
 
-class Receipts(Input):
+class Receipts(Input, kw_only=True):
     """The receipts of pulled events."""
 
     receipts: _Receipts
+    worker: WorkerName | None = None
 
 
 class Leases(Receipts, kw_only=True):
     """The receipts of events that the caller still holds."""
-
-    worker: WorkerName | None = None
 
 
 class Nack(Leases):
@@ -183,7 +182,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
     worker = _info(body.worker), bool(body.worker and body.worker.cooperative), _serial(body)
     request = Pull(topic, group, body.mode, start, body.limit, wait_ms, *worker)
     if body.acks:
-        await _settle(call, topic, group, Receipts(body.acks), "ack")
+        await _settle(call, topic, group, Receipts(receipts=body.acks), "ack")
     events = []
     missed: list[int] = []
     for frame in await call.retry(call.session.pull, request, on_missed=missed.extend):
@@ -291,7 +290,7 @@ async def _settle(
 ) -> list[str]:
     """Send a `SettleLeases` with these `fields` to each partition; return the receipts to stop."""
     call.require(Action.CONSUME, topic, group)
-    if isinstance(body, Leases) and body.worker is not None:
+    if body.worker is not None:
         fields |= {"worker": _info(body.worker), "cooperative": bool(body.worker.cooperative)}
     leases = decode_receipts(topic, group, body.receipts)
     results: dict[int, LeasesLost] = {}
