@@ -247,8 +247,12 @@ class WorkerProcess(InProcess):
             call.has_failed = False
 
     async def _commit(self, call, event):
-        async with event.transaction() as transaction:
-            transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
+        try:
+            async with event.transaction() as transaction:
+                transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
+        except ChronosError as error:
+            call.has_commit_timed_out = error.retryable
+            raise
         call.has_committed = True
 
     def _in_thread(self, payload: bytes, event: SyncDelivery):

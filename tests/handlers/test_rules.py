@@ -715,3 +715,27 @@ def test_an_outage_justifies_no_reason_for_a_live_workers_job(name):
     reasons = [parse(5, f"jobs will run again: reason={name} topic=t group=g count=1 ids='long.0'")]
     history = case([(_LONG, 0), (_LONG, 5, 1)], workers=2, reasons=reasons, outages=[[0, 1, 2]])
     assert "repeats_have_reasons" in broken(*history)
+
+
+@pytest.mark.parametrize(
+    ("has_timed_out", "outages", "is_broken"),
+    [(True, [[0, 0, 12]], False), (False, [[0, 0, 12]], True), (True, [], True)],
+)
+def test_a_commit_that_times_out_in_an_outage_interrupts_its_job(has_timed_out, outages, is_broken):
+    reasons = [
+        parse(12, "jobs will run again: reason=interrupted topic=t group=g count=1 ids='a.0'")
+    ]
+    program, history = case([(A, 1), (A, 12)], reasons=reasons, outages=outages)
+    vars(history.calls[0]).update(has_failed=True, has_commit_timed_out=has_timed_out)
+    assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("machines", "rate", "start_s", "is_broken"),
+    [(3, 20, 3, False), (3, 20, 5, True), (3, inf, 3, True), (1, 20, 3, True)],
+)
+def test_a_split_briefly_takes_a_rate_that_nodes_share(machines, rate, start_s, is_broken):
+    fields = split(0.3, 1.2, draining=0.5, opening=1)
+    program, history = case([(A, 0), (B, start_s)], limits={"rate": rate}, **fields)
+    program = replace(program, machines=(1,) * machines)
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken

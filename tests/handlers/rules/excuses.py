@@ -25,6 +25,8 @@ _ANSWERS = 60
 #: The node's default `reconnect_grace`.
 _RECONNECT_S = 0.5
 _MOVED_S = 1.5
+#: A new leader of partition 0 grants no rate for this long, until the former shares have expired.
+_TAKEOVER_S = 1.5
 #: An isolated event runs alone for at least this long.
 _ALONE_S = 5.0
 
@@ -138,6 +140,9 @@ def limit_is_reached(view, is_side):
         reached += [(a, b + _MOVED_S) for a, b in view.around.split_pauses if limit < inf]
         found += [(max(a, period[0]), min(b, period[1])) for a, b in reached]
     for rate, begin_s, end_s in view.timeline("rate"):
+        if rate < inf and sum(view.program.machines) > 1:
+            takeovers = widened(view.around.split_pauses, _TAKEOVER_S)
+            found += [(max(a, begin_s), min(b, end_s)) for a, b in takeovers]
         next_s = -inf
         for call in (one for one in calls if rate < inf and begin_s <= one.start_s <= end_s):
             next_s = max(next_s, call.start_s) + 1 / rate

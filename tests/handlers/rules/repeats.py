@@ -58,9 +58,10 @@ def _justified(view, earlier, later):
     is_lost = view.may_have_lost_lease(earlier)
     was_frozen = is_lost and overlap(life.stalls, *span)
     is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
+    is_given_up = life.plan.kind == "webhook" or earlier.has_commit_timed_out
     fits = {
         "nacked": earlier.has_failed and not (is_dead and earlier.end_s == life.left_s),
-        "interrupted": has_left or (life.plan.kind == "webhook" and is_unsettled),
+        "interrupted": has_left or (is_given_up and is_unsettled),
         "worker_lost": is_dead or (is_lost and (is_unsettled or was_frozen)),
         "silent": was_frozen,
         "evicted": any(at_s <= later.start_s for at_s in life.evicted_s),
