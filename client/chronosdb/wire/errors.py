@@ -131,10 +131,10 @@ def error_from_wire(
     return error
 
 
-def ids_taken(message_ids: Sequence[str]) -> Conflict:
+def ids_taken(message_ids: Sequence[str], refused: str = "the batch") -> Conflict:
     """Build the error for message ids that were already published with different content."""
     return Conflict(
-        f"message id {message_ids[0]!r} was published before with other content, so the batch was"
+        f"message id {message_ids[0]!r} was published before with other content, so {refused} was"
         " not stored. Use a new id, or publish with replace=True (--replace) to replace the event",
         details={"message_id": message_ids[0], "message_ids": list(message_ids)},
     )
