@@ -40,6 +40,7 @@ from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
+from chronosdb.client.publishing.pipeline import OrderedBatch, in_order
 from chronosdb.client.publishing.publisher import (
     Destination,
     FirstAttempt,
@@ -449,6 +450,7 @@ class Client:
         acks: int | None,
         reusing: ReusingCall | None = None,
         first: FirstAttempt | None = None,
+        order: OrderedBatch | None = None,
     ) -> list[PublishResult]:
         """Publish events without running the publish hooks, which the caller has done."""
         # Check only the first event's time, because a wrong unit would affect all events alike.
@@ -464,6 +466,7 @@ class Client:
             acks=acks,
             reusing=reusing,
             first=first,
+            order=order,
         )
 
     @asynccontextmanager
@@ -497,9 +500,11 @@ class Client:
             InvalidArgument: an argument is invalid.
         """
         check_name("topic", topic)
+        publish = partial(self._publish_many, topic, acks=check_acks(acks))
+        find_partition = await partition_finder(self._cluster, self._topics, topic)
         publisher = BufferedPublisher(
-            partial(self._publish_many, topic, acks=check_acks(acks)),
-            await partition_finder(self._cluster, self._topics, topic),
+            in_order(self._cluster, publish, find_partition),
+            find_partition,
             self._tasks,
             self._seams,
             linger=check_linger(linger),

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeAlias, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
@@ -48,6 +48,24 @@ IN_FLIGHT: Final = 64
 
 #: A request in flight: its connection and response future.
 SentRequest: TypeAlias = tuple[Connection, ResponseFuture]
+
+
+class Sequencer(Protocol):
+    """Decides when the requests of `Cluster.call_all` are sent and retried."""
+
+    async def start(
+        self, partition: Partition, send: Callable[[Connection], SentRequest]
+    ) -> SentRequest | None:
+        """Do as `Cluster.start`."""
+
+    async def finish(
+        self,
+        partition: Partition,
+        make_request: RequestFactory,
+        first: SentRequest | None,
+        expected: type[R],
+    ) -> R:
+        """Do as `Cluster.finish`."""
 
 
 class Cluster:
@@ -180,6 +198,8 @@ class Cluster:
         budget: int,
         outcomes: list[R | ChronosError | None] | None = None,
         share: Callable[[Connection, RequestFactory], ResponseFuture | None] = lambda *_: None,
+        *,
+        sequencer: Sequencer | None = None,
     ) -> list[R]:
         """Pipeline requests to their partitions' leaders, and return the responses in order.
 
@@ -200,6 +220,7 @@ class Cluster:
         in_flight: deque[tuple[Partition, RequestFactory, SentRequest | None, int]] = deque()
         size = 0
         abandoned = False
+        via: Sequencer = sequencer or self
 
         def unless_abandoned(make_request: RequestFactory, request: int) -> m.Message:
             # Drop abandoned requests, which would otherwise pile up on a slow connection.
@@ -207,19 +228,20 @@ class Cluster:
                 raise not_sent()
             return make_request(request)
 
+        def send(make_request: RequestFactory, to: Connection) -> SentRequest:
+            guarded = partial(unless_abandoned, make_request)
+            return to, share(to, make_request) or to.send_deferred(guarded)
+
         async def finish_oldest() -> int:
             partition, make_request, sent_request, nbytes = in_flight.popleft()
-            responses.append(await self.finish(partition, make_request, sent_request, expected))
+            responses.append(await via.finish(partition, make_request, sent_request, expected))
             return nbytes
 
         try:
             for partition, make_request, nbytes in requests:
                 while in_flight and size + nbytes > budget:
                     size -= await finish_oldest()
-                sent_request = None
-                if (to := await self._ready(partition)) is not None:
-                    guarded = partial(unless_abandoned, make_request)
-                    sent_request = to, share(to, make_request) or to.send_deferred(guarded)
+                sent_request = await via.start(partition, partial(send, make_request))
                 in_flight.append((partition, make_request, sent_request, nbytes))
                 size += nbytes
             while in_flight:
@@ -236,11 +258,15 @@ class Cluster:
             abandoned = True
         return responses
 
-    async def _ready(self, partition: Partition) -> Connection | None:
-        """Return the connection for a request's first attempt, or None if there is none yet."""
+    async def start(
+        self, partition: Partition, send: Callable[[Connection], SentRequest]
+    ) -> SentRequest | None:
+        """Make a request's first attempt with `send`. Return None if there is no connection yet."""
         if self._nodes.clustered:
-            return self.open(partition) or await self._try_connection(partition)
-        return self._nodes.some
+            to = self.open(partition) or await self._try_connection(partition)
+        else:
+            to = self._nodes.some
+        return None if to is None else send(to)
 
     # ---- connections -------------------------------------------------------------------------
 
@@ -349,12 +375,19 @@ class Cluster:
                 return await reply.wait(expected)
             wait_s = LEADER_POLL_S
             await self.refresh(partition.topic)
-            leader = self.leaders.of(partition)
-            if leader not in {"", target.welcome.address} and not reply.resolved:
-                raise NotLeader(
-                    f"no response from {target.welcome.address}, which no longer leads partition"
-                    f" {partition.number}; the outcome is unknown"
-                )
+            if error := self.deposed_error(partition, target, reply):
+                raise error
+
+    def deposed_error(
+        self, partition: Partition, target: Connection, reply: ResponseFuture
+    ) -> NotLeader | None:
+        """Return the error for a request that is unanswered while another node leads, or None."""
+        if reply.resolved or self.leaders.of(partition) in {"", target.welcome.address}:
+            return None
+        return NotLeader(
+            f"no response from {target.welcome.address}, which no longer leads partition"
+            f" {partition.number}; the outcome is unknown"
+        )
 
     def open(self, partition: Partition) -> Connection | None:
         """Return the open connection to a partition's leader, or None."""
@@ -377,10 +410,12 @@ class Cluster:
         make_request: RequestFactory,
         first: SentRequest | None,
         expected: type[R],
+        spent_s: float = 0,
     ) -> R:
         """Complete a request to a partition's leader, retrying as needed; return the response.
 
         If the caller has already sent the request once, it passes that attempt as `first`.
+        `spent_s` is the part of the timeout that has passed already.
         """
         if first is not None and isinstance(response := first[1].response, expected):
             return response
@@ -397,7 +432,7 @@ class Cluster:
             _, reply = sent_request or _send_on(await self._nodes.any(), make_request)
             return await reply.wait(expected)
 
-        return await self.retry.run(attempt, partial(self.pause, partition))
+        return await self.retry.run(attempt, partial(self.pause, partition), spent_s)
 
     async def _attempt(
         self,

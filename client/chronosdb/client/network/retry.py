@@ -60,8 +60,10 @@ class Retry:
         """Return an infinite sequence of backoff delays in seconds."""
         return self.backoff.delays_s(self.unit)
 
-    async def run(self, attempt: Callable[[], Awaitable[T]], pause: Pause = sleep) -> T:
-        """Call `attempt` until it succeeds, and return its result.
+    async def run(
+        self, attempt: Callable[[], Awaitable[T]], pause: Pause = sleep, spent_s: float = 0
+    ) -> T:
+        """Call `attempt` until it succeeds, and return its result. `spent_s` shortens the timeout.
 
         Raises:
             ChronosError: a non-retryable error, or the last error before the deadline. If an
@@ -71,7 +73,7 @@ class Retry:
         """
         reported: ChronosError | None = None
         last: ChronosError | None = None
-        with anyio.move_on_after(self.timeout_s):
+        with anyio.move_on_after(max(0, self.timeout_s - spent_s)):
             for delay_s in self.delays_s():
                 if not isinstance(reported, _UNKNOWN):
                     # Forget a rejection, because the next attempt may still take effect before the

@@ -22,6 +22,7 @@ from chronosdb.client.publishing.columns import (
 from chronosdb.client.publishing.guard import Guard, request_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.partial_failure import describe_failure
+from chronosdb.client.publishing.pipeline import OrderedBatch
 from chronosdb.client.publishing.shared_frames import (
     SMALL_BATCH_BYTES,
     SharedFrames,
@@ -112,12 +113,13 @@ async def publish_events(
     acks: int | None,
     reusing: ReusingCall | None = None,
     first: FirstAttempt | None = None,
+    order: OrderedBatch | None = None,
 ) -> list[PublishResult]:
     """Publish `events` to their partitions, and return one result per event, in order.
 
     Ids are assigned before the first attempt, so retries never store an event twice. With
     `reusing`, the events replace or keep those that have their ids. If another thread has already
-    sent the only event once, `first` is that attempt.
+    sent the only event once, `first` is that attempt. `order` keeps them behind earlier batches.
 
     Raises:
         NotFound: no such topic.
@@ -138,6 +140,7 @@ async def publish_events(
         sent=iter((first,)),
         shared=shared,
         reusing=reusing,
+        order=order,
     )
     return await topics.routed(topic, publish)
 
@@ -153,6 +156,7 @@ async def _publish(
     sent: Iterator[FirstAttempt | None],
     shared: SharedFrames,
     reusing: ReusingCall | None,
+    order: OrderedBatch | None,
 ) -> list[PublishResult]:
     """Publish events to a topic that is believed to have `partitions` partitions.
 
@@ -161,13 +165,15 @@ async def _publish(
     """
     pieces: list[_Piece] = []
     widest = columns.widest
+    # By joining a queued request, a batch could overtake a larger one that is queued behind that.
+    may_share = reusing is None and (order is None or order.is_oldest)
     groups = columns.by_partition(partitions)
     if done := {index for piece, _ in stored for index in piece.indices}:
         rest = ((number, [i for i in group if i not in done]) for number, group in groups.items())
         groups = {number: group for number, group in rest if group}
     for number, group in groups.items():
         nbytes = widest * len(group)
-        if reusing is None and nbytes <= SMALL_BATCH_BYTES:
+        if may_share and nbytes <= SMALL_BATCH_BYTES:
             small = SmallBatch(Partition(topic, number), partitions, acks, columns, group, nbytes)
             pieces.append(_Piece(number, group, small))
         else:
@@ -175,6 +181,8 @@ async def _publish(
     requests = _requests(
         topic, partitions, columns, pieces, acks, reusing=reusing, connection_to=cluster.open
     )
+    if order is not None:
+        requests = order.track(requests, partitions)
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
     may_overtake = reusing is not None and len(pieces) > len(groups)
     one_by_one = may_overtake and len(set(columns.ids)) < len(columns.ids)
@@ -183,7 +191,12 @@ async def _publish(
     share = first.response_on if first and first.to.partitions == partitions else shared.share
     try:
         responses = await cluster.call_all(
-            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes, share
+            requests,
+            m.Published,
+            0 if one_by_one else IN_FLIGHT_BYTES,
+            outcomes,
+            share,
+            sequencer=order,
         )
     except ChronosError as error:
         begun = [*stored, *zip(pieces, outcomes, strict=False)]
