@@ -432,3 +432,19 @@ async def test_the_entry_node_drops_a_stalled_relay_when_it_needs_the_memory(thr
     await client.subscribe()
     await trio.sleep(4)
     assert relayed(three) == 0
+
+
+@pytest.mark.parametrize(("entry", "is_paused"), [("n1", True), ("n2", False)])
+async def test_a_relayed_client_gets_no_events_while_its_pings_are_overdue(three, entry, is_paused):
+    """To the target, an entry node that has lost power looks the same."""
+    partition = three.any.view.topics["t"].leaders.index("n2")
+    silent = await visit_node(three[entry], "n2")
+    await silent.subscribe()
+    await silent.call(m.Ping)
+    await trio.sleep(6)
+    producer = await visit_node(three["n2"], "n2")
+    await producer.publish(event("m"), partition=partition)
+    await trio.sleep(1)
+    await silent.call(m.Ping)
+    delivery = await silent.next_event()
+    assert (delivery.sent_ms - delivery.published_ms > 500) == is_paused

@@ -51,6 +51,9 @@ _PROGRESS_PING_S: Final = 1.0
 #: Keepalive pings come every 10 s. After this much silence, the node pings the client and pauses
 #: its deliveries: if the host is down, they would only use up delivery attempts.
 _PAUSE_AFTER_S: Final = 15.0
+#: The same for a relayed client, which pings every 1.5 s. If its entry node has lost power, the
+#: client has given up the connection by then, and cannot tell us.
+_RELAYED_PAUSE_AFTER_S: Final = 4.0
 #: The shortest wait for an answer to a ping, in `_check_stalled`.
 _PROBE_MIN_S: Final = 1.0
 _TIMED_OUT: Final = "connection timed out: the client stopped sending or reading"
@@ -272,6 +275,8 @@ class Connection:
             if check_at_s is None:
                 reading.cancel()
                 return
+            if self._stream.relayed_by():
+                check_at_s = min(check_at_s, self._check_relayed())
             with trio.CancelScope(deadline=check_at_s) as self._watching:
                 await trio.sleep_forever()
             # If the process was paused, let the reader see the data that arrived meanwhile.
@@ -328,6 +333,16 @@ class Connection:
                 return None
         self._probe()
         return now_s + probe_s
+
+    def _check_relayed(self) -> float:
+        """Pause the deliveries of a relayed client whose pings are overdue; return the next check."""
+        now_s = trio.current_time()
+        since_s = now_s if self._waiting_since_s is None else self._waiting_since_s
+        if now_s < since_s + _RELAYED_PAUSE_AFTER_S:
+            return since_s + _RELAYED_PAUSE_AFTER_S
+        if self._requests.pinged and not self._outgoing.held:
+            self._probe()
+        return now_s + _RELAYED_PAUSE_AFTER_S
 
     def _probe(self) -> None:
         """Ping a silent client, and pause its deliveries until it sends something."""
