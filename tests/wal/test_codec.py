@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.wal import HEADER_BYTES, CorruptRecord, Draft, Point, Record
-from chronosdb.wal.codec import BODY_BYTES_MAX, body_bytes, decode, encode_group
+from chronosdb.wal.codec import BODY_BYTES_MAX, body_bytes, decode, encode_group, is_header_of
 
 U32 = st.integers(0, 2**32 - 1)
 U63 = st.integers(0, 2**63 - 1)
@@ -146,3 +146,16 @@ def test_a_discontinuity_names_the_mismatched_field(point, message):
     _, [record], _ = encode_group([Draft(1, 0, [])], POINT, 0)
     assert POINT.mismatch(record) is None
     assert message in (point.mismatch(record) or "")
+
+
+def test_a_damaged_header_identifies_only_its_own_record():
+    own, other = (
+        b"".join(encode_group([Draft(1, 0, [b"x"], epoch=epoch)], POINT, 0)[0]) for epoch in (1, 2)
+    )
+    for at in range(HEADER_BYTES):
+        header = bytearray(own[:HEADER_BYTES])
+        header[at] ^= 0x10
+        assert is_header_of(header, own)
+        assert not is_header_of(header, other)
+        assert not is_header_of(header, own + other)
+    assert not is_header_of(bytes(HEADER_BYTES), own)

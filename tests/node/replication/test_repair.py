@@ -327,3 +327,24 @@ def test_a_repair_source_must_share_the_records_history(
     mine = Extent(0, 700, [(1, 0), (2, 500)])
     response = RecordResponse(0, 900, epoch_starts, committed, True, bytes(100))
     assert is_valid_source(response, mine, lsn, lsn + 100) is believed
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("at", [0, 40, 65], ids=["checksum", "field", "body"])
+async def test_an_epochs_only_record_is_repaired_from_a_restarted_replica(autojump_clock, at):
+    """The logs have no readable epoch in common, and the source knows of no commit."""
+    async with world(autojump_clock, "a", "b", log_options=SMALL, min_insync=1) as w:
+        await w.leader()
+        await w.settled()
+        await w["a"].crash()
+        assert await w.elect() == "b"
+        for n in range(3):
+            assert await publish(await w.leader(within_s=60), f"id-{n}") == Placement(n)
+        records = w["b"].records()
+        await w["b"].crash()
+        _flip(w["b"], records[0], at)
+        for name in "ab":
+            w[name].views.delete_range(b"")
+            await w[name].start()
+        await _whole(w["b"], records)
+        assert w["b"].replica_manager.repairs.records == 1

@@ -68,6 +68,17 @@ def encode_group(
     return buffers, records, Point(lsn, offset, position, ts_ms)
 
 
+def is_header_of(header: bytes, raw: bytes) -> bool:
+    """Tell whether a header, which may be damaged, was written for the single record in `raw`.
+
+    Either the checksum or all other fields must have survived.
+    """
+    if len(raw) < HEADER_BYTES or _FIELDS.unpack_from(raw, _CRC.size)[0] != len(raw):
+        return False
+    at = _CRC.size
+    return header[:at] == raw[:at] or header[at:] == raw[at:HEADER_BYTES]
+
+
 def body_bytes(header: bytes, lsn: int, max_bytes: int) -> int:
     """Validate a record's header and return the length of its body in bytes.
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from chronosdb.wal import layout
-from chronosdb.wal.errors import UnreadableRecord
-from chronosdb.wal.segment import SegmentInfo
+from chronosdb.wal.codec import is_header_of
+from chronosdb.wal.errors import CorruptRecord, OutOfRange, UnreadableRecord
+from chronosdb.wal.record import HEADER_BYTES
+from chronosdb.wal.segment import SegmentInfo, file_position
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from chronosdb.wal.errors import CorruptRecord
     from chronosdb.wal.log_reader import LogReader
     from chronosdb.wal.record import Point, Record
     from chronosdb.wal.segment_reader import Gap
@@ -162,6 +163,15 @@ class ReadableLog:
             OSError, UnreadableRecord: the segment cannot be read now.
         """
         return self._reader.gaps_near(lsn)
+
+    def had_record(self, lsn: int, raw: bytes) -> bool:
+        """Tell whether the header of the corrupt record at `lsn` shows that `raw` is a copy of it."""
+        try:
+            region = self._reader.repair_region(lsn, end_is_lost=True)
+            header = region.sectors.pread(HEADER_BYTES, file_position(region.start.lsn, lsn))
+        except (CorruptRecord, OutOfRange, OSError):
+            return False
+        return is_header_of(header, raw)
 
     def valid_records_after(self, lsn: int) -> Iterator[Record]:
         """Yield the valid records between the corruption at `lsn` and the end of its segment.

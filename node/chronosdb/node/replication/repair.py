@@ -2,7 +2,8 @@
 
 The epoch histories of two logs show how long their common prefix is. Another replica's record is
 accepted if it lies within that prefix. A committed record that directly follows the prefix is
-accepted too, because committed records are identical on all replicas.
+accepted too, because committed records are identical on all replicas. If the corruption hides where an
+epoch ends, the checksum or the other fields in the damaged header can still identify the record.
 
 A log that cannot be opened or repaired is quarantined and replicated again. Only an operator
 deletes the quarantined directory, since it may hold the only copy of some records.
@@ -101,7 +102,7 @@ class Repairer:
             LogFailed: the disk failed.
         """
         nodes = [node for node in replicas if node != self._me]
-        request = partial(self._request, identity, mine)
+        request = partial(self._request, identity, log, mine)
         repair = _Repair(identity, log, lock, self._threads, nodes, request)
         try:
             return await repair.run(lsn)
@@ -121,6 +122,7 @@ class Repairer:
     async def _request(
         self,
         identity: PartitionId,
+        log: Log,
         mine: Extent,
         node: str,
         *,
@@ -151,7 +153,8 @@ class Repairer:
                 return b""
             raw += response.raw
             if response.whole:
-                return raw if is_valid_source(response, mine, first_lsn, lsn + len(raw)) else b""
+                is_valid = is_valid_source(response, mine, first_lsn, lsn + len(raw))
+                return raw if is_valid or await self._threads.run(log.had_record, lsn, raw) else b""
 
 
 @dataclass(slots=True)
