@@ -306,6 +306,8 @@ FATES = {
 
 
 async def _fate(scene):
+    # A story shows only what is on disk, and a worker without a grace period does not wait for that.
+    await scene.db.publish(scene.topic, b"", after="1h")
     story = (await scene.db.story(scene.topic, "e0")).of("g")
     if story.state in {"acked", "stopped"}:
         return story.state
