@@ -202,8 +202,35 @@ _MORE_TESTS = """
         Group.objects.create(name="only here")
         shop.place(8)
 
+    def test_a_sql_error_fails_only_its_task(self):
+        results = [add_group.enqueue(name) for name in "aab"] + [run_bad_sql.enqueue()]
+        self.assertEqual(self.run_tasks(), 4)
+        states = [one.refresh() or one.status for one in results]
+        self.assertEqual(states, ["SUCCESSFUL", "FAILED", "SUCCESSFUL", "FAILED"])
+        self.assertEqual(Group.objects.count(), 2)
+
+    def test_a_tasks_commit_callback_runs_once(self):
+        with TestCase.captureOnCommitCallbacks(execute=True):
+            remind_on_commit.enqueue()
+            self.assertEqual(self.run_tasks(), 2)
+        self.assertEqual(self.run_tasks(), 0)
+
 from django.contrib.auth.models import Group
+from django.db import connection, transaction
 from django.test import TransactionTestCase
+
+@shop.task
+def add_group(name):
+    Group.objects.create(name=name)
+
+@shop.task
+def run_bad_sql():
+    connection.cursor().execute("SELECT missing")
+
+@shop.task
+def remind_on_commit():
+    with transaction.atomic(durable=True):
+        transaction.on_commit(lambda: shop.remind.enqueue(1))
 
 @shop.task
 def count_groups():
@@ -220,7 +247,7 @@ def test_a_test_case_runs_its_own_tasks_and_none_of_development(tmp_path, dsn):
     [example] = [one.body for one in blocks("testing") if "TestCase" in one.body]
     start_project(tmp_path, f"127.0.0.1:{free_port()}", dsn)
     (tmp_path / "test_shop.py").write_text(example + _MORE_TESTS)
-    assert "Ran 6 tests" in output_of(tmp_path, "python", "manage.py", "test")
+    assert "Ran 10 tests" in output_of(tmp_path, "python", "manage.py", "test")
     with open_table(dsn) as table:
         assert table.backlog().waiting == 2
 

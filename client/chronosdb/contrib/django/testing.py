@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
-from django.db import connections
-from django.test import override_settings
+from django.db import Error, connections
+from django.test import TestCase, override_settings
 from typing_extensions import override
 
 from chronosdb.client import ConnectionLost
@@ -58,14 +58,18 @@ def _backends() -> list[ChronosBackend]:
 
 
 def _run_tasks(backends: list[ChronosBackend]) -> int:
+    drained: dict[str, int] = {}
     for runs in range(_RUNS_MAX):
-        if not any(map(_run_next, backends)):
+        if not any(_run_next(backend, drained) for backend in backends):
             return runs
     raise RuntimeError(f"{_RUNS_MAX} tasks have run, and more may be due: does one enqueue itself?")
 
 
-def _run_next(backend: ChronosBackend) -> bool:
-    """Run the most urgent of a back end's due tasks, or return False if there is none."""
+def _run_next(backend: ChronosBackend, drained: dict[str, int]) -> bool:
+    """Run the most urgent of a back end's due tasks, or return False if there is none.
+
+    `drained` has the topics in which only retries wait, with their numbers of fired events.
+    """
     topics = backend.topics
     if backend.config.outbox:
         _relay(backend)
@@ -73,12 +77,16 @@ def _run_next(backend: ChronosBackend) -> bool:
     queues = sorted(topics.queues())
     for topic in (topics.of(queue, band) for band in BANDS for queue in queues):
         if topic in existing and (group := topics.db.group(topic, GROUP)).lag:
+            fired = sum(one.end for one in group.partitions)
+            if drained.get(topic) == fired:
+                continue
             mode: Any = group.mode
             with topics.db.consume(topic, group=GROUP, mode=mode, credits=1) as events:
                 if (event := events.receive(_RECEIVE_S)) is not None:
                     with event:
                         copy_context().run(_OwnRunner(backend, "test").run_task, event)
                     return True
+            drained[topic] = fired
     return False
 
 
@@ -95,6 +103,21 @@ def _empty_outbox(backend: ChronosBackend) -> None:
         connection = connections[backend.config.database]
         if connection.connection is not None and not connection.in_atomic_block:
             _relay(backend)
+
+
+@contextmanager
+def _as_if_committed(connection: Any) -> Iterator[None]:
+    """Keep a task's SQL error from breaking the test's transaction, and run its `on_commit` calls."""
+    earlier = len(connection.run_on_commit)
+    with TestCase.captureOnCommitCallbacks(using=connection.alias, execute=True):
+        savepoint = connection.savepoint()  # Inside `atomic`, a task's durable block would fail.
+        yield
+        try:
+            connection.savepoint_commit(savepoint)
+        except Error:
+            connection.set_rollback(False)
+            connection.savepoint_rollback(savepoint)
+    del connection.run_on_commit[earlier:]  # The test's own capture would run them again.
 
 
 class _OwnTable(Table):
@@ -116,7 +139,12 @@ class _OwnRunner(Runner):
     @override
     @contextmanager
     def _with_databases(self, event: SyncDelivery) -> Iterator[None]:
-        yield  # A test may use only the databases that it names, so probe none.
+        # A test may use only the databases that it names, so probe none.
+        with ExitStack() as stack:
+            for connection in connections.all(initialized_only=True):
+                if connection.in_atomic_block:
+                    stack.enter_context(_as_if_committed(connection))
+            yield
 
     @override
     def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
