@@ -207,6 +207,11 @@ def fail_between_children(folder):
 
 
 @task
+def fail_in_a_child():
+    subprocess.run(["false"], check=True)
+
+
+@task
 def is_connected():
     return connection.connection is not None or bool(connection.pool and not connection.pool.closed)
 

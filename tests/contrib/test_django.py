@@ -24,6 +24,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from chronosdb.client import ConnectionLost, sync
+from chronosdb.contrib.outbox.dsn import connect
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
 from tests.contrib.conftest import running_node
@@ -354,9 +355,34 @@ def test_a_task_has_the_projects_script_prefix(jobs, site):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("options", [{}, {"pool": True}])
-def test_the_probe_leaves_a_task_no_connection(jobs, bare, postgresql, options):
-    database = database_at(postgresql) | {"OPTIONS": options}
+@pytest.mark.parametrize("reuse", [{"CONN_MAX_AGE": 600}, {"OPTIONS": {"pool": True}}])
+def test_probes_keep_one_connection_until_a_task_opens_its_own(jobs, bare, postgresql, reuse):
+    def probing_after(task):
+        assert finished(task.enqueue()).status == "SUCCESSFUL"
+        return probing()
+
+    def probing():
+        where = "datname = current_database() AND query = 'SELECT 1'"
+        return adapt(own)(f"SELECT pid FROM pg_stat_activity WHERE {where}")
+
+    with (
+        connect(postgresql) as own,
+        bare.configured(database_at(postgresql) | reuse, wait_for_databases=["default"]),
+        bare.worker("--concurrency", "1"),
+    ):
+        [first] = probing_after(jobs.echo)
+        assert probing_after(jobs.echo) == [first]
+        adapt(own)("SELECT pg_terminate_backend(?)", *first)
+        until(lambda: not probing())
+        [second] = probing_after(jobs.echo)
+        probing_after(jobs.query)
+        until(lambda: second not in probing())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reuse", [{}, {"CONN_MAX_AGE": 600}, {"OPTIONS": {"pool": True}}])
+def test_the_probe_leaves_a_task_no_connection(jobs, bare, postgresql, reuse):
+    database = database_at(postgresql) | reuse
     with bare.configured(database, wait_for_databases=["default"]), bare.worker():
         assert finished(jobs.is_connected.enqueue()).return_value is False
 
@@ -379,6 +405,32 @@ def test_only_an_idle_thread_connects_for_the_probe(*, jobs, bare, db, monkeypat
 
 
 @pytest.mark.long
+def test_a_waiting_retry_delays_a_tests_other_tasks_only_once(jobs, bare, monkeypatch):
+    def receive(events, timeout):
+        received.append(usual(events, timeout))
+        return received[-1]
+
+    received = []
+    usual = sync.SyncSubscription.receive
+    monkeypatch.setattr(sync.SyncSubscription, "receive", receive)
+    tasks_on = import_module("chronosdb.contrib.django.testing").tasks_on
+    with bare.configured(max_attempts=2, backoff=600), tasks_on(bare.server) as run_tasks:
+        jobs.flaky.using(priority=1).enqueue(1)
+        for _ in range(3):
+            jobs.echo.enqueue()
+        assert run_tasks() == 4
+    assert received.count(None) == 1
+
+
+@pytest.mark.long
+def test_failing_children_do_not_each_wait_for_a_stop_signal(jobs, site):
+    results = [jobs.fail_in_a_child.enqueue() for _ in range(10)]
+    with site.worker("--concurrency", "1"):
+        took = [one.finished_at - one.started_at for one in map(finished, results)]
+    assert min(took) < dt.timedelta(seconds=0.25)
+
+
+@pytest.mark.long
 def test_a_failure_counts_if_the_stop_signal_has_met_no_child(jobs, site, tmp_path):
     with site.worker() as worker:
         result = jobs.fail_between_children.enqueue(str(tmp_path))
@@ -391,8 +443,13 @@ def test_a_failure_counts_if_the_stop_signal_has_met_no_child(jobs, site, tmp_pa
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", [None, "subprocess", "forkserver", soak("spawn"), soak("system")])
-def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(jobs, site, tmp_path, how):
+@pytest.mark.parametrize("failures", [0, 1])
+def test_a_task_runs_again_if_the_stop_signal_has_killed_its_child(
+    jobs, site, tmp_path, how, failures
+):
     with site.worker() as worker:
+        for _ in range(failures):
+            finished(jobs.fail_in_a_child.enqueue())
         result = jobs.convert_in_a_child.enqueue(str(tmp_path), how)
         until((tmp_path / "began").exists)
         os.killpg(worker.process.pid, signal.SIGTERM)

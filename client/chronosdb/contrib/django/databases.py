@@ -16,6 +16,10 @@ from chronosdb.contrib.outbox.runtime import now_s
 _ANSWER_S: Final = 0.05
 #: By connection: until when the answer to `probe_ahead` counts.
 _answered_until_s: Final = WeakKeyDictionary[Any, float]()
+#: By connection: a *spare*, which only probes use, so that tasks without SQL need no new connections.
+_spares: Final = WeakKeyDictionary[Any, Any]()
+#: The life of a pool's spare. Any other has the project's CONN_MAX_AGE.
+_SPARE_AGE_S: Final = 60
 
 
 def is_in_transaction() -> bool:
@@ -46,11 +50,12 @@ def why_unreachable(aliases: Iterable[str]) -> str | None:
         connection = connections[alias]
         if _answered_until_s.pop(connection, 0) > now_s() and connection.connection is None:
             continue
-        if getattr(getattr(connection, "pool", None), "closed", False):
-            connection = unpooled(alias)
-        must_close = connection.connection is None
+        if spare := _spare_for(connection):
+            connection = spare
+        must_close = spare is None and connection.connection is None
         try:
-            _probe(connection)
+            with under_its_alias(connection):
+                _probe(connection)
         except (Error, TimeoutError) as error:
             must_close = True
             return f"the database {alias!r} does not answer: {error}"
@@ -65,11 +70,40 @@ def probe_ahead(aliases: Iterable[str]) -> None:
     """Try the connections that end with a task, so that a busy thread opens none just for a probe."""
     for alias in aliases:
         connection = connections[alias]
-        is_kept = connection.settings_dict["CONN_MAX_AGE"] != 0 or getattr(connection, "pool", None)
-        if connection.connection is not None and not is_kept:
+        if connection.connection is None:
+            continue
+        _close_spare(connection)
+        if not _is_kept(connection):
             with suppress(Error, TimeoutError):
                 _probe(connection)
                 _answered_until_s[connection] = now_s() + _ANSWER_S
+
+
+def _is_kept(connection: Any) -> bool:
+    """Tell whether the project reuses a database's connections."""
+    return connection.settings_dict["CONN_MAX_AGE"] != 0 or bool(getattr(connection, "pool", None))
+
+
+def _spare_for(connection: Any) -> Any:
+    """Return the connection to probe while a persistent one or a pool is not open, or else None."""
+    pool = getattr(connection, "pool", None)
+    is_closed = getattr(pool, "closed", False) if pool else connection.connection is None
+    if not (is_closed and _is_kept(connection)):
+        _close_spare(connection)
+        return None
+    if (spare := _spares.get(connection)) is None:
+        spare = _spares[connection] = unpooled(connection.alias)
+        if pool:
+            spare.settings_dict["CONN_MAX_AGE"] = _SPARE_AGE_S
+    with suppress(Error):
+        spare.close_if_unusable_or_obsolete()
+    return spare
+
+
+def _close_spare(connection: Any) -> None:
+    if (spare := _spares.pop(connection, None)) is not None:
+        with suppress(Error):
+            spare.close()
 
 
 def _probe(connection: Any) -> None:
@@ -82,6 +116,17 @@ def _probe(connection: Any) -> None:
     else:
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1" + connection.features.bare_select_suffix)
+
+
+@contextmanager
+def under_its_alias(connection: Any) -> Iterator[None]:
+    """Let receivers of `connection_created`, as in django.contrib.postgres, look a connection up."""
+    usual = connections[connection.alias]
+    connections[connection.alias] = connection
+    try:
+        yield
+    finally:
+        connections[connection.alias] = usual
 
 
 def unpooled(alias: str) -> Any:

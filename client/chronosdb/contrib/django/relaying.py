@@ -75,11 +75,5 @@ def _connect(alias: str) -> Iterator[Any]:
     values["AUTOCOMMIT"] = True
     if connection.vendor == "postgresql":
         values["OPTIONS"] = LIBPQ_DEFAULTS | values["OPTIONS"]
-    # Receivers of `connection_created`, as in django.contrib.postgres, look it up by its alias.
-    usual = connections[alias]
-    connections[alias] = connection
-    try:
-        with closing(connection):
-            yield connection
-    finally:
-        connections[alias] = usual
+    with databases.under_its_alias(connection), closing(connection):
+        yield connection
