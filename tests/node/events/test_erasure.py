@@ -16,6 +16,7 @@ from chronosdb.client import (
     NotFound,
     Overloaded,
 )
+from chronosdb.node.broker.router import Router
 from chronosdb.node.events import erasure
 from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
@@ -169,6 +170,40 @@ async def test_an_event_that_fails_after_its_erasure_leaves_no_dead_letter(autoj
             await trio.sleep(1)
         assert [letter async for letter in db.dlq.list("t")] == []
         assert (await db.group("t", "g")).lag == 0
+
+
+async def test_a_topics_first_dead_letter_during_an_erasure_is_erased(autojump_clock, monkeypatch):
+    erase = Withdrawer.erase
+    async with filled(autojump_clock, {"max_attempts": 1}) as (_, db):
+        async with db.consume("t", group="g") as events:
+            event = await anext(events)
+
+            async def after_a_failure(*arguments):
+                monkeypatch.setattr(Withdrawer, "erase", erase)
+                await event.nack()
+                await trio.sleep(0.3)
+                await erase(*arguments)
+
+            monkeypatch.setattr(Withdrawer, "erase", after_a_failure)
+            assert await db.erase("t", key="gone") == EraseResult(2, 1, 1)
+        assert await replayed(db, "t.dlq") == {}
+
+
+async def test_a_dead_letter_that_is_on_its_way_is_erased(autojump_clock, monkeypatch):
+    publish = Router.publish
+
+    async def slowly(*arguments):
+        await trio.sleep(2)
+        return await publish(*arguments)
+
+    async with filled(autojump_clock, {"max_attempts": 1}) as (_, db):
+        monkeypatch.setattr(Router, "publish", slowly)
+        async with db.consume("t", group="g") as events:
+            await (await anext(events)).nack()
+            await trio.sleep(0.5)
+            await db.erase("t", key="gone")
+        await trio.sleep(3)
+        assert await replayed(db, "t.dlq") == {}
 
 
 async def test_copies_in_the_logs_of_transactions_are_erased(autojump_clock):

@@ -93,12 +93,12 @@ class Broker:
         #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
         self.router = Router(self, metadata, fanout)
-        self._dead_letters = DeadLetterPublisher(self, self.router)
+        self.dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = EffectRelay(self, self.router)
         self.effect_gate = EffectGate(metadata)
         self._cursors = CursorBudget(self._defaults.cursor_bytes)
         self._stopping = False
-        opener.on_dead_letters = self._dead_letters.post
+        opener.on_dead_letters = self.dead_letters.post
 
     @property
     def hooks(self) -> PartitionHooks:
@@ -111,7 +111,7 @@ class Broker:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 await nursery.start(self._partition_manager.run)
-                nursery.start_soon(self._dead_letters.run)
+                nursery.start_soon(self.dead_letters.run)
                 nursery.start_soon(self.relay.run)
                 task_status.started()
         finally:
@@ -120,7 +120,7 @@ class Broker:
     def stop(self) -> None:
         """Begin a graceful stop. Each partition first finishes the requests that it has queued."""
         self._stopping = True
-        self._dead_letters.stop()
+        self.dead_letters.stop()
         self.relay.stop()
         self._partition_manager.stop()
 

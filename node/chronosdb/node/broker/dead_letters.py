@@ -69,6 +69,7 @@ class _Lane:
     route: _Route
     #: Shared by all lanes to one target, so that an unreachable one ties up a single request.
     lock: trio.Lock
+    sending: trio.Lock = field(default_factory=trio.Lock)
     letters: DeadLetterQueue = field(default_factory=DeadLetterQueue)
     batch_size: int = _BATCH_LETTERS
     charged_bytes: int = 0
@@ -98,6 +99,13 @@ class DeadLetterPublisher:
         """
         self._enqueue(_Route(partition, letters[0].group, letters[0].since_ms, None), letters)
 
+    async def wait_for_sent(self, source: Partition) -> None:
+        """Wait for the requests that are carrying a partition's dead letters."""
+        for lane in list(self._lanes.values()):
+            if lane.route.source is source:
+                async with lane.sending:
+                    pass
+
     def stop(self) -> None:
         """Stop publishing. Events still awaiting dead-lettering are redelivered after a restart."""
         self._lanes.stop()
@@ -123,7 +131,7 @@ class DeadLetterPublisher:
         source = lane.route.source
         while lane.letters and not source.stopping:
             try:
-                async with lane.lock:
+                async with lane.lock, lane.sending:
                     stored = await self._send_batch(lane)
                 if stored:
                     await await_callback(partial(source.deliveries.dead_lettered, stored))

@@ -88,6 +88,9 @@ class Eraser:
                 stage = stage + 1
                 index = 0
                 offset = 0
+                if stage == _LETTERS_AGAIN and letters is None and not dry_run:
+                    _, letters = await self._topics(topic)  # Its first letter creates it.
+                    stages[stage] = letters
                 continue
             own = token and b"erase %d " % stage + token
             page = await self._router.call(f.EraseKey(info.name, index, key, offset, dry_run, own))
@@ -256,6 +259,7 @@ class Eraser:
         erasure = Erasure(np.array(offsets, "<i8").tobytes(), failures, digest)
         counts = await _write(leader, erasure, request.token)
         await self._end_deliveries(leader, unfired)
+        await self._broker.dead_letters.wait_for_sent(leader)
         return f.KeyErased(*counts, following)
 
     def _may_have_leftovers(self, leader: Partition, key: bytes) -> bool:
