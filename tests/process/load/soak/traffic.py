@@ -16,7 +16,7 @@ import httpx
 import pytest
 import trio
 
-from chronosdb.client import AuthError, Client, Conflict, Reject, Worker, connect
+from chronosdb.client import AuthError, Client, Conflict, NotFound, Reject, Worker, connect
 from tests.process.harness import now_ms
 
 #: The topics that last for the whole run. The frameworks create their own.
@@ -151,9 +151,10 @@ class Traffic:
             await db.schedules.put(name, name, json=_job(number), every="2s", overlap="skip")
             await worker.run(db)
             assert [event async for event in db.replay(name)]
-            await db.schedules.delete(name)
-            await db.webhooks.delete(name, "hook")
         finally:
+            with suppress(NotFound):  # The run can end before these exist.
+                await _once_unused(db.webhooks.delete, name, "hook")
+                await _once_unused(db.schedules.delete, name)
             await _once_unused(db.delete_topic, name)
             await _once_unused(db.delete_topic, f"{name}.dlq")
 
