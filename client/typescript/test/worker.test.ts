@@ -4,7 +4,18 @@ import { hostname } from "node:os";
 import { describe, it, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Reject, RetryLater, type ChronosError, type Delivery } from "../src/index.js";
-import { Cable, client, fails, gate, given, numbered, outcome, setUp, until } from "./support.js";
+import {
+  Cable,
+  client,
+  fails,
+  gate,
+  given,
+  intercept,
+  numbered,
+  outcome,
+  setUp,
+  until,
+} from "./support.js";
 
 /** Long enough to be renewed on a machine that stalls for seconds. */
 const LEASE_MS = 8000;
@@ -250,6 +261,22 @@ describe("a worker", { concurrency: true }, () => {
     await resetGroup(topic, "latest");
     assert.equal(await until(() => state.codes[0]), "lease_lost");
     assert.match(String(reported[0]), /reset of the group/);
+  });
+
+  it("starts another event that has a running one's offset, as after a restore", async (t) => {
+    const place = { partition: 0, offset: 0, attempt: 1, lease_ms: 3_600_000 };
+    const ids = ["before", "after"];
+    const url = await intercept({}, async (path) => {
+      if (!path.includes("/groups/")) return undefined;
+      if (!path.endsWith("/pull")) return [204, ""];
+      const id = ids.shift() ?? (await sleep(100));
+      const event = { ...place, message_id: id, receipt: id, payload: "", meta: {} };
+      return [200, JSON.stringify({ events: id ? [{ ...event, payload_bytes: 0 }] : [] })];
+    });
+    const { state, handler } = abortable();
+    (await client(t, url)).worker("t", "g", handler, { concurrency: 2, ...quiet });
+    await until(() => state.calls === 2);
+    assert.deepEqual(state.codes, ["lease_lost"]);
   });
 
   it("continues a call on the new lease if its event is delivered again", async (t) => {

@@ -89,10 +89,11 @@ export class Leases {
     const times = { renewedAt: receivedAt, endsAt: receivedAt + delivery.lease_ms };
     this.#tickWithin(delivery.lease_ms / 20);
     const known = this.#held.get(placeOf(delivery));
-    if (known) {
+    if (known?.event.id === delivery.message_id) {
       Object.assign(known, { receipt, ...times });
       return undefined;
     }
+    if (known) this.#lose(known, "a restore has given its offset to another event");
     const event: Delivery = decodeContent(withId(delivery));
     if (!this.#group.isCooperative && event.attempt >= SUSPECT_ATTEMPT) suspicion = 1;
     if (mayBeStale(sentTs, receivedAt - asked.at, event.lease_ms)) suspicion ||= 1;
