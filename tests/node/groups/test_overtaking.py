@@ -59,15 +59,18 @@ async def test_a_backlog_does_not_wait_behind_a_long_job(node, db, mode):
 
 @pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
-async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_long_job(node, db):
+@pytest.mark.parametrize("quick", [200, 400])
+async def test_events_that_a_quick_worker_has_announced_do_not_wait_behind_a_long_job(
+    node, db, quick
+):
     async with fleet_of(node) as fleet:
         await db.publish_many("t", jobs([0.2] * 300, "slow"))
         await fleet.add()
         await trio.sleep(1)
         await fleet.add()
-        await db.publish_many("t", jobs([0] * 400 + [LONG_S] + [0.2] * 100))
+        await db.publish_many("t", jobs([0] * quick + [LONG_S] + [0.2] * 100))
         await trio.sleep(80)
-        assert fleet.starts["401"] - fleet.starts["400"] < 1.5
+        assert fleet.starts[f"{quick + 1}"] - fleet.starts[f"{quick}"] < 1.5
 
 
 @pytest.mark.long
