@@ -8,7 +8,7 @@ import trio
 
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
-from chronosdb.wire.errors import ChronosError, Timeout
+from chronosdb.wire.errors import ChronosError
 from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, publish
 from tests.support.in_cluster import Cluster, Node
 from tests.support.raw_client import Delivery, event
@@ -53,8 +53,7 @@ async def test_other_schedules_fire_on_time_and_can_be_changed(nodes) -> None:
     got = await first_attempts(member, MINUTE_MS)
     assert {d.sent_ms - d.schedule_ts for d in got} == {0}
     assert len(got) == 60
-    with pytest.raises(Timeout):
-        await client.call(m.PauseSchedule, "stuck", True)
+    assert "takes no writes" in (await client.call(m.PauseSchedule, "stuck", True)).warning
     await client.call(m.PauseSchedule, "s", True)
     await first_attempts(member, 0)
     assert await first_attempts(member, 10 * SECOND_MS) == []
