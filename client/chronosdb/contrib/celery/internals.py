@@ -16,6 +16,8 @@ from types import FunctionType
 from typing import Any, Final
 from weakref import WeakSet
 
+from chronosdb.contrib.celery.runtime import thread_id
+
 _CONSUMER: Final = "celery.worker.consumer.consumer"
 _STRATEGY: Final = "celery.worker.strategy"
 _MIGRATE: Final = "celery.contrib.migrate"
@@ -90,6 +92,23 @@ def _require_names(*_: object) -> None:
             f"The ChronosDB broker cannot run on Celery {import_module('celery').__version__},"
             f" which lacks:{reasons}\nUpgrade ChronosDB's client, or install an earlier Celery."
         )
+
+
+def wake_for_threads(loop: Any, wake: Callable[[], None]) -> None:
+    """Have a worker's event loop wake up when another thread gives it a callback, as for an ack.
+
+    kombu does that by itself from 5.7. Before, each late ack of a thread waits for up to 2 s.
+    """
+    own = thread_id()
+
+    def call_soon(*arguments: Any) -> Any:
+        promise = type(loop).call_soon(loop, *arguments)
+        if thread_id() != own:
+            wake()
+        return promise
+
+    if import_module("kombu").VERSION < (5, 7):
+        loop.call_soon = call_soon
 
 
 def worker_of(callback: object) -> Any:

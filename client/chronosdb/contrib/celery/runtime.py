@@ -20,6 +20,11 @@ R = TypeVar("R")
 _THREADS: Final = 32
 
 
+def thread_id() -> int:
+    """Return the identifier of the current thread."""
+    return threading.get_ident()
+
+
 def now_s() -> float:
     """Return the time of a monotonic clock."""
     return time.monotonic()

@@ -16,7 +16,7 @@ from chronosdb.contrib.celery.broker import Broker, shared_broker
 from chronosdb.contrib.celery.channel import EXCHANGE_TYPES, Channel
 from chronosdb.contrib.celery.continuation import watch_sends
 from chronosdb.contrib.celery.diversion import is_offline
-from chronosdb.contrib.celery.internals import check_workers
+from chronosdb.contrib.celery.internals import check_workers, wake_for_threads
 from chronosdb.contrib.celery.priorities import STEPS, check_steps
 from chronosdb.contrib.celery.runtime import Waker, now_s
 from chronosdb.contrib.celery.settings import join_urls, read_settings
@@ -158,6 +158,7 @@ class Transport(base.Transport):
         """Have a worker's event loop deliver the messages."""
         self._loop = loop
         loop.add_reader(self.open_waker().fileno(), self._on_readable)
+        wake_for_threads(loop, self.wake)
 
     def unregister_from_event_loop(self, connection: object, loop: Any) -> None:  # noqa: ARG002
         """Undo `register_with_event_loop`."""
