@@ -10,6 +10,7 @@ import time
 from contextlib import ExitStack, closing
 from threading import Event
 
+import celery
 import pytest
 import trio
 from celery import chain, chord, group
@@ -439,4 +440,6 @@ def test_a_next_step_that_is_too_large_calls_the_errback(shop, way):
     canvas = chain(first, step) if way == "chain" else first.set(link=step)
     result = canvas.on_error(tasks["record"].si(f"errback of {way}")).delay()
     until(lambda: shop.times(f"errback of {way}"))
+    if way == "chain" and celery.VERSION < (5, 7):  # It forgets a step before it sends that.
+        result = result.parent
     assert isinstance(shop.app.AsyncResult(result.id).result, InvalidArgument)

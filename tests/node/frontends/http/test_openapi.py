@@ -61,7 +61,7 @@ def test_numbers_have_64_bits(kind, wide):
 
 def test_the_plain_document_has_unions_only_with_null():
     unions = [one["anyOf"] for one in objects(PLAIN) if "anyOf" in one]
-    assert [one for one in unions if one[1:] != [{"type": "null"}]] == []
+    assert [one for one in unions if len(one) != 2 or {"type": "null"} not in one] == []
 
 
 def test_only_the_plain_document_renames_schemas():
