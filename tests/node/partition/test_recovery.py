@@ -181,7 +181,7 @@ async def test_a_checkpoint_saves_the_work_of_reading_the_log(clock):
 async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired(clock):
     """The timers have left the wheel, but their FIRE record is not durable yet."""
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, client):
-        await client.publish(event("near", START_MS + 8000), event("far", START_MS + 10**9))
+        await client.publish(event("near", START_MS + 8000))  # A later timer would keep its page.
         await node.advance(5000)
         await client.publish(event("changed", START_MS + 10**9))
         with node.threads.held("_write"):

@@ -284,5 +284,18 @@ def apply(timers: Timers, kind: str, due: Due) -> None:
         timers.fire(due)
 
 
+def test_a_timer_that_is_published_during_a_load_fires():
+    model = TimersAgainstADictionary()
+    with model.stack:
+        model.start(160, 7)
+        model.publish(list(range(0, 400, 10)))
+        while model.loading is None:
+            model.fire_all_that_is_due(10)
+            model.begin_to_load()
+        model.publish([model.loading.start[0] - model.now_ms])
+        model.end_loading()
+        model.fire_all_that_is_due(400)
+
+
 TestTimers = pytest.mark.long(TimersAgainstADictionary.TestCase)
 TestTimers.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
