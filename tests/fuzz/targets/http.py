@@ -14,8 +14,8 @@ from chronosdb.node.api.webhooks import targets as webhooks
 from chronosdb.node.api.webhooks.definition import OwnHeaders
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.http import paging
+from chronosdb.node.frontends.http.receipts import decode_receipts
 from chronosdb.node.frontends.http.routes import (
-    consuming,
     dead_letters,
     erasure,
     pending,
@@ -35,7 +35,8 @@ from tests.fuzz.targets.peer_calls import DEEP
 from tests.fuzz.targets.wire import mutate_message
 
 _LEASE: Final = Lease(7, 1, 1_900_000_000_000)
-_RECEIPT: Final = consuming._receipt("orders", "billing", 3, _LEASE)
+#: As 0.9.0 writes it for partition 3.
+_RECEIPT: Final = "AwAHAAAAAAAAAAEAADjTYLoBAAC-YpCK"
 _LISTINGS: Final = (
     dead_letters._LISTING,
     erasure._ERASING,
@@ -61,12 +62,12 @@ def _receipt(data: bytes) -> Feature:
     """Check that no changed receipt names a lease."""
     text = data.decode(errors="replace")
     try:
-        found = consuming._parse("orders", "billing", text)
+        found = decode_receipts("orders", "billing", [text])
     except InvalidArgument:
         assert text != _RECEIPT
         return "refused"
     assert text == _RECEIPT
-    assert found == (3, _LEASE)
+    assert found == {3: {_LEASE: text}}
     return "accepted"
 
 
