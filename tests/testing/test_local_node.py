@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import warnings
+from importlib.metadata import version
 from pathlib import Path
 
 import httpx
@@ -19,6 +20,9 @@ from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
 
 DAY_MS = 86_400_000
+needs_time_machine_3 = pytest.mark.skipif(
+    version("time-machine").startswith("2."), reason="it also moves the monotonic clock"
+)
 
 
 def test_events_fire_at_their_own_times_within_one_advance(chronos_node):
@@ -43,6 +47,7 @@ def test_a_delay_counts_from_the_advanced_time_until_the_node_stops():
     assert time.time() < began_s + 3600
 
 
+@needs_time_machine_3
 def test_a_running_handler_keeps_its_lease_through_an_advance(chronos_node):
     with sync.connect(chronos_node.address) as db:
         db.create_topic("t")
@@ -61,6 +66,7 @@ def test_a_schedule_has_each_occurrence(chronos_node):
         assert len(list(db.replay("t", by="fired"))) in {7, 8}
 
 
+@needs_time_machine_3
 def test_a_worker_on_the_tests_own_event_loop_is_retried_after_an_advance(chronos_node):
     worker = Worker()
     attempts = []
@@ -83,6 +89,7 @@ def test_a_worker_on_the_tests_own_event_loop_is_retried_after_an_advance(chrono
     asyncio.run(scenario())
 
 
+@needs_time_machine_3
 def test_handlers_run_at_their_own_times_if_the_advance_waits_for_them(chronos_node):
     worker = Worker()
     hours = []
