@@ -67,7 +67,9 @@ def publish(batch, via="native"):
 def check(mode, steps, workers=(WORKER,), partitions=1, **limits):
     group = Group("g", mode, tuple(workers), limits)
     settings = {"ack_timeout_ms": 2000}
-    assert trial(Program([group], steps, partitions=partitions, settings=settings))[1] == []
+    history, findings = trial(Program([group], steps, partitions=partitions, settings=settings))
+    assert findings == []
+    return history
 
 
 NEWCOMERS = [step for number in range(4) for step in publish(jobs(f"new{number}", 1))]
@@ -113,7 +115,8 @@ def test_a_frozen_worker_that_never_had_an_event_loses_its_ordered_partitions():
     """A new leader sends it nothing before it has reported its leases, so no lease reveals it."""
     publishes = [step for key in "abcd" for step in publish(jobs(key, 2))]
     steps = [("freeze_consumer", 1, 70), ("wait", 1), ("split", 2), ("reach", "split", "end")]
-    check("ordered", [*steps, *publishes], [WORKER] * 2)
+    history = check("ordered", [*steps, *publishes], [WORKER] * 2)
+    assert max(call.end_s for call in history.calls) < 15
 
 
 @pytest.mark.long
