@@ -180,6 +180,8 @@ def _batches(rng, program, name):
     options = rng.choice(({}, {"max_stall": 60}))
     release = rng.choice(("", *_RELEASES)) if program.is_real else ""
     mode = rng.choice(("ordered", "shared", "keyed", "keyed"))
+    if program.is_real and not program.is_cluster and not release:
+        return Group(name, mode, (Consumer("blocking"),))
     return Group(name, mode, (Consumer("batches", options, release),))
 
 
