@@ -13,6 +13,7 @@ import trio
 
 from chronosdb.client import connect
 from tests.process.programs import Program
+from tests.support.waiting import once_unused
 
 _LONGEST_S = 10
 MODES = ("shared", "keyed", "fair", "ordered")
@@ -115,5 +116,5 @@ async def long_jobs(directory, cluster, versions, outcomes):
             await until_drained(db)
             outcomes |= count_outcomes(published, fleet)
         for mode in MODES:  # The checker expects every log to belong to the recorded load.
-            await db.delete_topic(mode)
+            await once_unused(db.delete_topic, mode)
     click.echo("long jobs: " + ", ".join(f"{count:,} {name}" for name, count in outcomes.items()))

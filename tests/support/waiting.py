@@ -1,9 +1,12 @@
 """Polling for conditions that no event reports."""
 
 import time
+from contextlib import suppress
 from inspect import isawaitable
 
 import trio
+
+from chronosdb.client import Conflict
 
 
 async def until(condition, within_s=30, every_s=0.1):
@@ -25,3 +28,13 @@ def blocking_until(condition, within_s=40, what="the condition"):
         assert time.monotonic() < deadline_s, f"waited {within_s} s in vain for {what}"
         time.sleep(0.02)
     return result
+
+
+async def once_unused(delete, *names: str) -> None:
+    """Delete a group or topic, which is refused until every node knows that its members have left."""
+    with trio.fail_after(120, shield=True):
+        while True:
+            with suppress(Conflict):
+                await delete(*names)
+                return
+            await trio.sleep(1)

@@ -16,8 +16,9 @@ import httpx
 import pytest
 import trio
 
-from chronosdb.client import AuthError, Client, Conflict, NotFound, Reject, Worker, connect
+from chronosdb.client import AuthError, Client, NotFound, Reject, Worker, connect
 from tests.process.harness import now_ms
+from tests.support.waiting import once_unused
 
 #: The topics that last for the whole run. The frameworks create their own.
 TOPICS: Final = {"python": 3, "http": 1, "kafka": 1, "webhook": 1, "timers": 1, "visits": 1}
@@ -110,7 +111,7 @@ class Traffic:
         try:
             await trio.to_thread.run_sync(visit)
         finally:
-            await _once_unused(self._db.delete_group, "kafka", group)
+            await once_unused(self._db.delete_group, "kafka", group)
 
     async def worker(self, number: int) -> None:
         """Let a user, its worker and their group come and go. The one job fails at first."""
@@ -131,7 +132,7 @@ class Traffic:
                 await worker.run(db)
                 assert await db.story("visits", name, key=name)
         finally:
-            await _once_unused(self._db.delete_group, "visits", name)
+            await once_unused(self._db.delete_group, "visits", name)
             await self._db.auth.delete_user(name)
 
     async def topic(self, number: int) -> None:
@@ -153,10 +154,10 @@ class Traffic:
             assert [event async for event in db.replay(name)]
         finally:
             with suppress(NotFound):  # The run can end before these exist.
-                await _once_unused(db.webhooks.delete, name, "hook")
-                await _once_unused(db.schedules.delete, name)
-            await _once_unused(db.delete_topic, name)
-            await _once_unused(db.delete_topic, f"{name}.dlq")
+                await once_unused(db.webhooks.delete, name, "hook")
+                await once_unused(db.schedules.delete, name)
+            await once_unused(db.delete_topic, name)
+            await once_unused(db.delete_topic, f"{name}.dlq")
 
     async def refusals(self, number: int) -> None:
         """Make requests that fail, and abandon others."""
@@ -206,13 +207,3 @@ def _produce(producer: confluent_kafka.Producer, number: int, count: int) -> Non
         producer.produce("kafka", value, on_delivery=lambda error, _: errors.append(error))
     producer.flush(60)
     assert errors == [None] * count
-
-
-async def _once_unused(delete, *names: str) -> None:
-    """Delete a group or topic, which is refused until every node knows that its members have left."""
-    with trio.fail_after(120, shield=True):
-        while True:
-            with suppress(Conflict):
-                await delete(*names)
-                return
-            await trio.sleep(1)
