@@ -1024,7 +1024,7 @@ export interface components {
         RenewalInterval: {
             /**
              * Format: int64
-             * @description Half of `lease_grace`, or 0 if this node cannot watch now.
+             * @description 60 % of `lease_grace`, or 0 if this node cannot watch now.
              */
             interval_ms: number;
         };

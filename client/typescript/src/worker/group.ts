@@ -94,9 +94,14 @@ export class Group {
     return this.#api.hasLevel7;
   }
 
+  /** How long a pull or a watch may wait. */
+  get waitMs(): number {
+    return this.#wait.ms(this.#api.isProxied);
+  }
+
   /** Whether the nodes serve watches, and one may last long enough to save requests. */
   get canWatch(): boolean {
-    const isLong = this.#wait.ms(this.#api.isProxied) > 2 * SHORT_WAIT_MS;
+    const isLong = this.waitMs > 2 * SHORT_WAIT_MS;
     return isLong && this.#api.hasLevel7 && !this.#requests.signal.aborted;
   }
 
@@ -108,7 +113,7 @@ export class Group {
   async pull(options: Pull): Promise<Schemas["Delivery"][]> {
     const numbers = this.isCooperative && { serial: ++this.#serial, received: this.#received };
     // Older nodes cannot take back a pull's events, so a closing worker waits for its response.
-    const waitMs = numbers ? this.#wait.ms(this.#api.isProxied) : SHORT_WAIT_MS;
+    const waitMs = numbers ? this.waitMs : SHORT_WAIT_MS;
     const body = { ...options, ...numbers, wait: `${waitMs}ms`, worker: this.#worker };
     const { signal } = numbers ? this.#pulls : this.#requests;
     const request = { path: this.#path, body, dedicated: true, signal };
@@ -169,8 +174,7 @@ export class Group {
   }
 
   /** Make one attempt to watch the leases, and return how rarely they may be renewed meanwhile. */
-  async watch({ waits, signal }: { waits: boolean; signal: AbortSignal }): Promise<number> {
-    const waitMs = waits ? this.#wait.ms(this.#api.isProxied) : 0;
+  async watch(waitMs: number, signal: AbortSignal): Promise<number> {
     const body = { worker: this.#worker, wait: `${waitMs}ms` };
     const request = { path: this.#path, body, dedicated: true, signal };
     const route = "POST /topics/{topic}/groups/{group}/watch";

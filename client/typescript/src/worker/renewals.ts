@@ -17,7 +17,7 @@ const EXTENSION_MS_MAX = 12 * 3_600_000;
  */
 const RENEWAL_MS_MAX = 600;
 /** With a watch, at most this share of a lease passes between renewals. */
-const WATCHED_SHARE = 1 / 12;
+const WATCHED_SHARE = 1 / 10;
 /** After a renewal has taken this long, a second one goes to another node or connection. */
 const SLOW_MS_MAX = 750;
 export const ENDED =
@@ -61,6 +61,7 @@ export class Renewals {
 
   /** Renew all leases of each lane in which one is due. They are then due together. */
   sendDue(leases: Lease[]): void {
+    if (leases.length > 0) this.#watch.prolong();
     const now = performance.now();
     const lanes = new Map<Lane, Lease[]>();
     for (const lease of leases) {

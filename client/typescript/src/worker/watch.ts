@@ -12,6 +12,8 @@ export class Watch {
   /** The time between renewals that the last response allowed. */
   #allowedMs = 0;
   #retryAt = 0;
+  /** Whether the last watch has ended without news. */
+  #wasQuiet = false;
 
   constructor(group: Group) {
     this.#group = group;
@@ -27,6 +29,11 @@ export class Watch {
     if (!this.#open && this.#group.canWatch && performance.now() >= this.#retryAt) void this.#run();
   }
 
+  /** Begin the next watch without a renewal, if the last one had no news. */
+  prolong(): void {
+    if (this.#wasQuiet) this.open();
+  }
+
   /** Give up the open watch, because its node may have failed. */
   abandon(): void {
     this.#open?.abort();
@@ -35,9 +42,13 @@ export class Watch {
   async #run(): Promise<void> {
     this.#open = new AbortController();
     const { signal } = this.#open;
+    this.#wasQuiet = false;
     try {
-      this.#allowedMs ||= await this.#group.watch({ waits: false, signal });
-      this.#allowedMs &&= await this.#group.watch({ waits: true, signal });
+      this.#allowedMs ||= await this.#group.watch(0, signal);
+      const { waitMs } = this.#group;
+      const endsAt = performance.now() + waitMs;
+      this.#allowedMs &&= await this.#group.watch(waitMs, signal);
+      this.#wasQuiet = performance.now() >= endsAt;
     } catch {
       this.#allowedMs = 0; // Frequent renewals take over, and report any lasting error.
     }

@@ -50,7 +50,7 @@ async def test_a_stop_ends_only_the_watch_of_the_jobs_worker(autojump_clock, sta
         assert (await watch(api, partial(stop, api, other)))[0] > 3
         lasted_s, interval_ms = await watch(api, partial(stop, api, own))
         assert lasted_s < 0.6
-        assert interval_ms == 2500
+        assert interval_ms == 3000
 
 
 async def test_a_stop_before_the_watch_ends_it_too(api):
@@ -81,7 +81,7 @@ async def test_a_watch_beyond_the_limit_allows_no_interval(api, monkeypatch):
         assert await api.post(GROUP + "/watch", worker=BOB) == {"interval_ms": 0}
 
     await watch(api, second)
-    assert await api.post(GROUP + "/watch", worker=BOB) == {"interval_ms": 2500}
+    assert await api.post(GROUP + "/watch", worker=BOB) == {"interval_ms": 3000}
 
 
 @pytest.mark.long

@@ -223,7 +223,7 @@ _STORIES: Final = {
     "PullOptions.acks": "Receipts to ack first.",
     "LeaseWatch.worker": "The `worker` of the pulls.",
     "LeaseWatch.wait": "How long to wait for news, at most 60 s.",
-    "RenewalInterval.interval_ms": "Half of `lease_grace`, or 0 if this node cannot watch now.",
+    "RenewalInterval.interval_ms": "60 % of `lease_grace`, or 0 if this node cannot watch now.",
     "Receipts.worker": (
         "The `worker` of the pull. The status is then 409 if another worker has been given some of"
         " the events since. Their acks still count."

@@ -76,7 +76,7 @@ class LeaseWatcher:
     async def watch(self, request: WatchLeases) -> int:
         """Wait for news of a worker's leases, and return how rarely a watching worker may renew.
 
-        That is half of the lease grace, which leaves the other half for finding a new leader. It is
+        That is 60 % of the lease grace, which leaves the rest for finding a new leader. It is
         0 if this node has too many watches, or a leader does not answer it in time.
         """
         if self._fanout.has_peers:
@@ -94,7 +94,7 @@ class LeaseWatcher:
             with trio.move_on_after(request.wait_ms / 1000):
                 if not await result.get():
                     return 0
-            return self._grace_ms // 2
+            return self._grace_ms * 3 // 5
         finally:
             self._count -= 1
             del group.watches[result]
