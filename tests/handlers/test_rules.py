@@ -639,6 +639,7 @@ def test_the_generator_uses_every_step_and_every_kind_of_consumer():
     assert {step[0] for one in programs for step in one.steps} == {*ALL_STEPS, "wait", "reach"}
     assert {plan.kind for one in programs for _, plan in one.places} == {
         *pairs.CONSUMERS,
+        "blocking",
         "loop",
         "prefetch",
     }
