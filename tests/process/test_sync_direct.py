@@ -19,7 +19,7 @@ from chronosdb.client.network import loan
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.sync import SyncClient, connect
 from chronosdb.client.sync.bridge import Bridge
-from tests.costs.meter import Meter
+from tests.costs.operations.meter import Meter
 from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
 from tests.process.harness import free_port

@@ -10,7 +10,7 @@ import pytest
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
-from tests.budget.counting import Instructions
+from tests.costs.budget.counting import Instructions
 from tests.support.in_process import START_MS, Broker
 from tests.support.raw_client import RawClient, event
 

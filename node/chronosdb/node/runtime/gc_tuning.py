@@ -2,7 +2,7 @@
 
 With a thousand partitions a full collection takes a third of a second, during which nothing runs
 and no heartbeat is sent. We therefore make full collections rare. In return, objects that come and
-go, such as connections and partitions, must leave no reference cycle behind; tests/growth checks
+go, such as connections and partitions, must leave no reference cycle behind; the tests check
 that, and `heap_watch.py` bounds the cost of one that is missed.
 """
 

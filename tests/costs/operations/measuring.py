@@ -12,9 +12,9 @@ from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.node.configuration.origins import ORIGINS, SUBNETS
 from chronosdb.testing import LocalNode
-from tests.costs.meter import Cost, Meter, http_cost
-from tests.costs.rows import MANY, ROWS
-from tests.costs.sites import SHAPES, hook_url, site
+from tests.costs.operations.meter import Cost, Meter, http_cost
+from tests.costs.operations.rows import MANY, ROWS
+from tests.costs.operations.sites import SHAPES, hook_url, site
 
 #: A call may have to fill a cache first. Its cost is the least of some tries.
 _TRIES = 4

@@ -1,4 +1,4 @@
-"""Compare each hot path with its instruction budget: `python -m tests.budget [--write]`."""
+"""Compare each hot path with its instruction budget: `python -m tests.costs.budget [--write]`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
-from tests.budget.paths import NAMES, instructions
-from tests.budget.table import budgets, write
+from tests.costs.budget.paths import NAMES, instructions
+from tests.costs.budget.table import budgets, write
 
 
 @click.command()

@@ -11,10 +11,10 @@ from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.contrib import outbox
 from chronosdb.node.frontends.http.routes import ENDPOINTS
-from tests.costs import measuring, table
-from tests.costs.reasons import EXEMPT, REASONS
-from tests.costs.rows import ROWS
-from tests.costs.sites import SHAPES
+from tests.costs.operations import measuring, table
+from tests.costs.operations.reasons import EXEMPT, REASONS
+from tests.costs.operations.rows import ROWS
+from tests.costs.operations.sites import SHAPES
 
 
 def operation(row):

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from tests.budget.counting import PARTS
+from tests.costs.budget.counting import PARTS
 
 #: The allowed relative deviation from a budget, in either direction.
 TOLERANCE: Final = 0.2
 
 _FILE: Final = Path(__file__).with_name("budgets.toml")
-_DOCUMENT: Final = Path(__file__).parents[2] / "docs" / "measured" / "budgets.md"
-_BEGIN: Final = "<!-- what an event costs: made by `python -m tests.budget --write` -->\n"
+_DOCUMENT: Final = Path(__file__).parents[3] / "docs" / "measured" / "budgets.md"
+_BEGIN: Final = "<!-- what an event costs: made by `python -m tests.costs.budget --write` -->\n"
 _END: Final = "<!-- end of what an event costs -->\n"
 
 #: Instructions per event, by path and then by component.
@@ -46,7 +46,7 @@ def as_table(figures: Budgets) -> str:
 def write(figures: Budgets) -> None:
     """Save `figures` as the new budgets and update the documented table."""
     lines = [
-        "# Bytecode instructions for one event, CPython 3.11: `python -m tests.budget --write`.\n"
+        "# Bytecode instructions for one event, CPython 3.11: `python -m tests.costs.budget --write`.\n"
     ]
     for name, parts in figures.items():
         lines.append(f'\n["{name}"]\n')

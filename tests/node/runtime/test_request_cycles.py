@@ -9,7 +9,7 @@ import trio
 
 from chronosdb.client import ChronosError, Worker
 from chronosdb.node.configuration.config import Address
-from tests.growth.cycles import no_cycles
+from tests.node.runtime.cycles import no_cycles
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster, unstarted_cluster
 from tests.support.in_process import broker

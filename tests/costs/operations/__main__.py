@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from tests.costs import measuring, table
-from tests.costs.sites import SHAPES
+from tests.costs.operations import measuring, table
+from tests.costs.operations.sites import SHAPES
 
 
 @click.command(help=__doc__)

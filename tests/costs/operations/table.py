@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from bench.document import replaced
-from tests.costs.meter import Cost
-from tests.costs.rows import ROWS
-from tests.costs.sites import PLAIN, SHAPES
+from tests.costs.operations.meter import Cost
+from tests.costs.operations.rows import ROWS
+from tests.costs.operations.sites import PLAIN, SHAPES
 from tests.tidy.repository import ROOT
 
 PAGE = ROOT / "docs/measured/operations.md"

@@ -17,7 +17,7 @@ from trio.testing import MockClock
 from chronosdb.client import Event
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import _open_level_kv
-from tests.growth.measuring import cpu_time
+from tests.costs.growth.measuring import cpu_time
 from tests.support.http_api import Api
 from tests.support.in_process import broker
 

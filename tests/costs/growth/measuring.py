@@ -14,7 +14,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.node.groups.subscription import Subscription
-from tests.growth.table import ROWS, SETUP
+from tests.costs.growth.table import ROWS, SETUP
 from tests.support.in_process import broker
 from tests.support.secured import ADMIN_TOKEN, require_login
 from tests.support.webhooks import ALLOW, internet

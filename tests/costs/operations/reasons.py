@@ -54,7 +54,7 @@ EXEMPT = {
     **_named(
         "auth.create_user auth.update_user auth.rotate_token auth.delete_user auth.users auth.grant"
         " auth.revoke auth.put_role auth.delete_role auth.roles auth.can",
-        "It concerns no topic. `tests/growth` has the cost of many users.",
+        "It concerns no topic. `tests/costs/growth` has the cost of many users.",
     ),
     **_named(
         "http.create_topic http.update_topic http.delete_topic http.get_split http.create_group"

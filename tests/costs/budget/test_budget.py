@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from tests.budget.counting import Instructions
-from tests.budget.paths import NAMES, instructions
-from tests.budget.table import TOLERANCE, as_table, budgets, documented
+from tests.costs.budget.counting import Instructions
+from tests.costs.budget.paths import NAMES, instructions
+from tests.costs.budget.table import TOLERANCE, as_table, budgets, documented
 
 pinned = pytest.mark.skipif(
     sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11),
@@ -24,7 +24,9 @@ def test_a_hot_path_stays_within_its_budget(name: str) -> None:
     spent = sum(instructions(name).values())
     budget = sum(budgets()[name].values())
     assert spent <= budget * (1 + TOLERANCE), "over budget: fix the regression or justify it"
-    assert spent >= budget * (1 - TOLERANCE), "under budget: run python -m tests.budget --write"
+    assert spent >= budget * (1 - TOLERANCE), (
+        "under budget: run python -m tests.costs.budget --write"
+    )
 
 
 def test_the_document_shows_the_budgets() -> None:

@@ -13,8 +13,8 @@ from chronosdb.client import Client, Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.frames import frame
 from chronosdb.wire.single import encode_single
-from tests.budget import life
-from tests.budget.counting import Instructions
+from tests.costs.budget import life
+from tests.costs.budget.counting import Instructions
 from tests.support.in_process import Broker, broker
 from tests.support.raw_client import event as raw_event
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.growth.cycles import no_cycles
+from tests.node.runtime.cycles import no_cycles
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 

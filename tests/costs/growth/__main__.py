@@ -2,8 +2,8 @@
 
 import click
 
-from tests.growth.measuring import GROWTH_MAX, cpu_time, growth, lines
-from tests.growth.table import ROWS
+from tests.costs.growth.measuring import GROWTH_MAX, cpu_time, growth, lines
+from tests.costs.growth.table import ROWS
 
 
 @click.command(help=__doc__)

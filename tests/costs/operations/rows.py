@@ -15,7 +15,7 @@ from django.utils import timezone
 from chronosdb.client import Guard
 from chronosdb.contrib import outbox
 from chronosdb.contrib.celery import through_outbox
-from tests.costs.sites import FAR_MS, LATER, QUIET, G, T
+from tests.costs.operations.sites import FAR_MS, LATER, QUIET, G, T
 
 REUSES = {
     "replace": {"replace": True},

@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 
 from bench.reminders import YEAR_MS
-from tests.growth.aging import costs_after
-from tests.growth.measuring import GROWTH_MAX, costs_of, growth, lines
-from tests.growth.table import ROWS, reminders
+from tests.costs.growth.aging import costs_after
+from tests.costs.growth.measuring import GROWTH_MAX, costs_of, growth, lines
+from tests.costs.growth.table import ROWS, reminders
 
 
 @pytest.mark.parametrize(
