@@ -8,7 +8,7 @@ import pytest
 
 from tests.costs.budget.counting import Instructions
 from tests.costs.budget.paths import NAMES, instructions
-from tests.costs.budget.table import TOLERANCE, as_table, budgets, documented
+from tests.costs.budget.table import TOLERANCE, budgets
 
 pinned = pytest.mark.skipif(
     sys.implementation.name != "cpython" or sys.version_info[:2] != (3, 11),
@@ -22,16 +22,15 @@ pinned = pytest.mark.skipif(
 def test_a_hot_path_stays_within_its_budget(name: str) -> None:
     """A much lower count also fails, because a stale budget would hide later regressions."""
     spent = sum(instructions(name).values())
-    budget = sum(budgets()[name].values())
+    budget = budgets()[name]
     assert spent <= budget * (1 + TOLERANCE), "over budget: fix the regression or justify it"
     assert spent >= budget * (1 - TOLERANCE), (
-        "under budget: run python -m tests.costs.budget --write"
+        "under budget: run python -m tests.costs budget --write"
     )
 
 
-def test_the_document_shows_the_budgets() -> None:
+def test_every_hot_path_has_a_budget() -> None:
     assert list(budgets()) == NAMES
-    assert documented() == as_table(budgets())
 
 
 @pinned

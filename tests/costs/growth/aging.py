@@ -10,14 +10,12 @@ import tempfile
 from contextlib import nullcontext
 from unittest.mock import patch
 
-import click
 import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Event
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import _open_level_kv
-from tests.costs.growth.measuring import cpu_time
 from tests.support.http_api import Api
 from tests.support.in_process import broker
 
@@ -139,20 +137,3 @@ def costs_after(days, users, meter, *, on_leveldb=False):
         tempfile.TemporaryDirectory() if on_leveldb else nullcontext() as folder,
     ):
         return trio.run(_costs, days, users, meter, folder, clock=MockClock(autojump_threshold=0))
-
-
-@click.command(help=__doc__, context_settings={"show_default": True})
-@click.option("--days", type=click.IntRange(min=1), default=730)
-@click.option("--users", type=click.IntRange(min=2), default=1000, help="Timers and jobs per day.")
-def main(days, users):
-    fresh, aged = (costs_after(age, users, cpu_time, on_leveldb=True) for age in (1, days))
-    slow = [name for name in fresh if aged[name] > 2 * fresh[name] + 20_000]
-    click.echo(f"{'CPU time in ms':64} {'fresh':>7} {'aged':>7}")
-    for name in fresh:
-        figures = f"{fresh[name] / 1000:7.1f} {aged[name] / 1000:7.1f}"
-        click.echo(f"{name:64} {figures}{'  TOO SLOW' * (name in slow)}")
-    raise SystemExit(bool(slow))
-
-
-if __name__ == "__main__":
-    main()

@@ -2,35 +2,29 @@
 
 from __future__ import annotations
 
-from bench.document import replaced
 from tests.costs.operations.meter import Cost
 from tests.costs.operations.rows import ROWS
 from tests.costs.operations.sites import PLAIN, SHAPES
-from tests.tidy.repository import ROOT
+from tests.costs.pages import read_table, write_table
 
-PAGE = ROOT / "docs/measured/operations.md"
+PAGE = "operations.md"
 OPTION = "an option"
 
 
 def write(section, cells):
     """Replace a table of the page. `cells` has a value for each row and shape that was measured."""
-    lines = [f"| Operation | {' | '.join(SHAPES)} |", "|---|" + "---:|" * len(SHAPES)]
-    for name in sorted(ROWS, key=lambda name: ("." in name, name.partition(":"))):
-        values = (str(cells.get((name, shape), "")) for shape in SHAPES)
-        lines.append(f"| `{name}` | {' | '.join(values)} |")
-    PAGE.write_text(replaced(PAGE.read_text(), section, "\n".join([*lines, ""])))
+    rows = [
+        [f"`{name}`", *(str(cells.get((name, shape), "")) for shape in SHAPES)]
+        for name in sorted(ROWS, key=lambda name: ("." in name, name.partition(":")))
+    ]
+    write_table(PAGE, section, ["Operation", *SHAPES], rows)
 
 
 def recorded():
     """Return the recorded counts by row and shape."""
-    text = PAGE.read_text().partition("<!-- measured: counts -->")[2].partition("<!-- end")[0]
-    rows = [
-        [cell.strip(" `") for cell in line.split("|")[1:-1]]
-        for line in text.strip().splitlines()[2:]
-    ]
     return {
         (name, shape): Cost(*map(int, cell.split("/")))
-        for name, *cells in rows
+        for name, *cells in read_table(PAGE, "counts")
         for shape, cell in zip(SHAPES, cells, strict=True)
         if cell
     }
