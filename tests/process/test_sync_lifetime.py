@@ -93,3 +93,23 @@ async def test_greenlets_wait_cooperatively_and_leak_nothing(start_node: StartNo
     """
     patch = "from gevent import monkey; monkey.patch_all()"
     assert await run(start_node, program, patch) == ("", 8)
+
+
+async def test_a_selector_that_was_patched_after_the_import_is_used(start_node: StartNode) -> None:
+    """eventlet does this. Its green threads would hang in the original selector."""
+    program = """
+        import selectors
+
+        turns = []
+
+        class Patched(selectors.SelectSelector):
+            def select(self, timeout=None):
+                turns.append(timeout)
+                return super().select(timeout)
+
+        selectors.DefaultSelector = Patched
+        with connect(address) as late, late.publisher("t") as publisher:
+            publisher.send(b"", after=600)
+        assert turns
+    """
+    assert await run(start_node, program) == ("", 1)

@@ -11,10 +11,10 @@ from typing import TypeAlias
 import anyio
 
 from chronosdb.client.client import Client
-from chronosdb.client.runtime.threads import Promise, has_greenlets, run_event_loop, start_daemon
+from chronosdb.client.runtime.threads import Promise, run_event_loop, start_daemon
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import Portal, open_portal
-from chronosdb.client.sync.selector import SharedSelector
+from chronosdb.client.sync.selector import SharedSelector, can_share_selector
 
 Connect: TypeAlias = Callable[[], AbstractAsyncContextManager[Client]]
 
@@ -68,7 +68,7 @@ class ClientThread:
     def _run(self) -> None:
         _running.add(self)
         try:
-            self._selector = None if has_greenlets() else SharedSelector(self._wake)
+            self._selector = SharedSelector(self._wake) if can_share_selector() else None
             run_event_loop(self._serve(), self._selector)
         except BaseException as error:  # noqa: BLE001 - raised in the waiting thread
             self._connected.fail(error)

@@ -16,6 +16,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from typing_extensions import override
 
+from chronosdb.client.runtime.threads import has_greenlets
+
 T = TypeVar("T")
 
 #: While threads keep leaving work, the loop looks for it this often, and they need not wake it.
@@ -98,6 +100,15 @@ class SharedSelector(selectors.DefaultSelector):
             apply(decision)
         for _ in range(len(self._deferred)):
             self._deferred.popleft()()
+
+
+def can_share_selector() -> bool:
+    """Tell whether a loop may use `SharedSelector`.
+
+    eventlet can replace the default selector after this module was imported. The original one
+    would then block all of its green threads.
+    """
+    return SharedSelector.__base__ is selectors.DefaultSelector and not has_greenlets()
 
 
 def _ended(decisions: _Decisions) -> list[Any]:
