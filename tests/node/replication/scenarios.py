@@ -329,13 +329,13 @@ class Chaos:
 
     def _compare_views(self, leader: Partition) -> None:
         """Assert that every follower's state matches the leader's."""
-        wanted = leader.timers.pending.to_bytes()
+        wanted = leader.timers.pending.to_array().tolist()
         for host in self.w.running:
             assert host.life is not None
             replica = host.life.replica_manager._replicas[FIRST.topic_id, FIRST.partition]
             assert replica._open is not None
             state = replica._open.state
-            assert state.timers.pending.to_bytes() == wanted, host.name
+            assert state.timers.pending.to_array().tolist() == wanted, host.name
             start_lsn = max(replica._open.log.start_lsn, leader._log.start_lsn)
             epoch_starts = [
                 [entry for entry in one.epochs.epoch_starts if entry.lsn > start_lsn]
