@@ -540,6 +540,13 @@ def _producers(site: Site, given: Facts) -> Facts:
         offsets = [kafka_wire.produce(site, "feed", partition, one) for one in batches]
         records = kafka_wire.fetch(site, "feed", partition)
         found[f"publish kafka {era}"] = [offsets, [record[:4] for record in records]]
+        if given["level"] >= 7:  # Only the stored digest tells this batch from the last one.
+            other = [(b"k", value, []) for value in (b"three", b"four")]
+            kafka_wire.produce(
+                site, "feed", partition, kafka_wire.batch(producer, count - 2, other)
+            )
+            added = kafka_wire.fetch(site, "feed", partition)[len(records) :]
+            found[f"publish kafka {era} with used numbers"] = [record[3] for record in added]
     return found
 
 

@@ -212,6 +212,8 @@ def _workers(call: Call, site: Site) -> None:
     call("POST T/events?replace=true&until=started", {"message_id": "j", **TEXT})
     unstarted = {"message_id": "j", "if_pending": "keep", "until": "started", **TEXT}
     call("POST T/batch (until started)", {"events": [unstarted]})
+    taken = {"message_id": "j", "payload": "y", "independent": True}
+    call("POST T/batch (with a taken id)", {"events": [taken]})
 
 
 def _splits_and_stops(call: Call) -> None:
@@ -231,5 +233,8 @@ def _splits_and_stops(call: Call) -> None:
     call(f"POST {films}/cancel (running)", {"key": "k", "running": True, "dry_run": True})
     call(f"DELETE {films}/events/b?running=true")
     call(f"POST {films}/groups/g/extend (to stop)", {**held, "lease": "1h"})
+    call(f"POST {films}/groups/g/extend (with a wait)", {**held, "lease": "1h", "wait": 30})
+    call(f"POST {films}/groups/g/watch", {"worker": {"member": "m", **named["worker"]}, "wait": 1})
     call(f"POST {films}/groups/g/release (stopped)", {**held, "started": True})
     call(f"GET {films}/story?message_id=b")
+    call(f"POST {films}/groups/g/ack (by a worker)", held)

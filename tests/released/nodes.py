@@ -227,6 +227,7 @@ def absent() -> list[str]:
         "celery": find_spec("celery"),
         "django": tasks,
         "otel": any(distributions(name="opentelemetry-api")),
+        "sentry": find_spec("sentry_sdk"),
     }
     return [extra for extra, found in present.items() if not found]
 

@@ -66,7 +66,7 @@ HERE = Path(__file__).resolve().parent
 LAYOUTS = ("single", "cluster")
 RESTORED = ("single",)
 #: The feature level of the installed version.
-LEVEL = 6
+LEVEL = 7
 #: The longest that a node accepts: a dedup window, and a retry's delay or an overlap of secrets.
 WINDOW_MS = 3660 * 86_400_000
 YEAR_S = 366 * 86_400
@@ -188,6 +188,7 @@ def record_answers(folder: Path, layout: str, given: Facts, stored: Facts) -> No
     as_meant_at_level_4(stored, used)
     as_meant_at_level_5(stored, used)
     as_meant_at_level_6(stored, used)
+    as_meant_at_level_7(used)
     splits_as_meant(given, stored, used)
     write(folder / f"{layout}.json", {"given": given, "stored": stored, "used": used})
 
@@ -436,6 +437,11 @@ def as_meant_at_level_6(stored: Facts, used: Facts) -> None:
         assert not letters
 
 
+def as_meant_at_level_7(used: Facts) -> None:
+    for era in ERAS:
+        assert used[f"publish kafka {era} with used numbers"] == ["b'three'", "b'four'"]
+
+
 def splits_as_meant(given: Facts, stored: Facts, used: Facts) -> None:
     owed = [
         "ann-2",
@@ -496,7 +502,8 @@ def files_as_meant(site: Site) -> None:
     assert data.holding(site, ERASED + "new")
     for views in site.folder.glob("n?/views"):
         with plyvel.DB(str(views)) as store:
-            assert any(b"key:row:" in key for key in store.iterator(include_value=False)), views
+            for name in (b"key:row:", b"timer:run:"):
+                assert any(name in key for key in store.iterator(include_value=False)), views
 
 
 def pack(path: Path, folders: list[Path]) -> None:

@@ -43,7 +43,7 @@ from tests.released.nodes import (
 
 PACKAGES = ("client", "client.sync", "testing", "wire", "contrib.outbox")
 #: Those that the manual names. The section of the same name needs the extra.
-EXTRAS = ("celery", "django", "kafka", "otel", "outbox", "reload", "testing")
+EXTRAS = ("celery", "django", "kafka", "otel", "outbox", "reload", "sentry", "testing")
 #: Programs are handed these and never make one: their constructors are free to change.
 HANDED_OUT = re.compile(
     r"client\.(Client|BufferedPublisher|Sent|Subscription|Delivery.*|Replay.*|sync\.Sync.*"
@@ -188,8 +188,10 @@ def declared() -> dict[str, Facts]:
     found["extras"] = {HAS: [extra for extra in EXTRAS if extra in offered]}
     if "otel" not in absent():
         found["otel"] = dict(_exported("contrib.otel"))
+    if "sentry" not in absent():
+        found["sentry"] = dict(_exported("contrib.sentry"))
     if "django" not in absent():
-        found["django"] = _django()
+        found["django"] = _django() | dict(_exported("contrib.django.testing"))
     if "celery" not in absent():  # Its scheduler is in the program.
         function = import_module("chronosdb.contrib.celery").through_outbox
         found["celery"] = {"contrib.celery.through_outbox": _signature(function)}
