@@ -18,7 +18,7 @@ ALLOWED: Final = {
     "disk MiB": (0.25, 0),
     "series": (0.05, 0),
 }
-#: A level is the median over this share of the run.
+#: A level is taken over this share of the run.
 _WINDOW: Final = 0.1
 
 
@@ -53,6 +53,11 @@ class Trend:
         return f"{self.process:10} {self.gauge:12} {change}{'  GROWS' * self.grows}"
 
 
+def _level(gauge: str, values: list[float]) -> float:
+    """Return the median. Short-lived topics add series for half of the time, so take their lower quartile."""
+    return sorted(values)[len(values) // 4] if gauge == "series" else statistics.median(values)
+
+
 class Samples:
     """The readings of all gauges, at even intervals."""
 
@@ -68,5 +73,5 @@ class Samples:
         for key, values in sorted(self._values.items()):
             window = max(1, round(len(values) * _WINDOW))
             halves = values[: (len(values) + 1) // 2], values
-            found.append(Trend(*key, *(statistics.median(half[-window:]) for half in halves)))
+            found.append(Trend(*key, *(_level(key[1], half[-window:]) for half in halves)))
         return found

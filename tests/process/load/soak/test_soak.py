@@ -24,6 +24,12 @@ def test_a_warm_up_and_a_spike_pass(gauge):
     assert not grows(gauge, [*range(60, 100), *[100] * 59, 500])
 
 
+@pytest.mark.parametrize("leaked", [0, 10])
+def test_series_that_come_and_go_pass_but_hide_no_leak(leaked):
+    later = [count + leaked for count in (100, 100, 110, 110, 110)]
+    assert grows("series", [100, 100, 100, 110, 110] * 10 + later * 10) == bool(leaked)
+
+
 @pytest.mark.soak
 async def test_every_activity_works(tmp_path):
     outcome = await run_soak(tmp_path, 90, workers=1)
