@@ -378,7 +378,7 @@ class Node:
         broker = backend.broker
         clock = self._env.clock
         senders = opener.loop.senders
-        retention = Retention(self._env, broker)
+        retention = Retention(self._env, broker, mode.may_lead)
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         enforcer = ControlEnforcer(
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock

@@ -8,6 +8,7 @@ replicas. After a timeout, the next check therefore starts anyway.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 import trio
@@ -31,9 +32,10 @@ _PASS_WAIT_S: Final = 10.0
 class Retention:
     """Deletes log segments that have exceeded their topic's retention limits."""
 
-    def __init__(self, env: Environment, broker: Broker) -> None:
+    def __init__(self, env: Environment, broker: Broker, has_lease: Callable[[], bool]) -> None:
         self._env = env
         self._broker = broker
+        self._has_lease = has_lease
         self._wake = Signal()
 
     async def run(self) -> None:
@@ -41,6 +43,7 @@ class Retention:
         async with trio.open_nursery() as nursery:
             while True:
                 trimmers = [partition.trimmer for partition in self._broker.open_partitions()]
+                has_lease = self._has_lease()  # Without its lease, a node lists no partitions.
                 for trimmer in trimmers:
                     if self._is_due(trimmer):
                         ended = trio.Event()
@@ -48,8 +51,8 @@ class Retention:
                         with trio.move_on_after(_PASS_WAIT_S):
                             await ended.wait()
                 wait_ms = min(map(self._wait_ms, trimmers), default=_INTERVAL_MAX_MS)
-                if self._broker.is_restore_paused:
-                    wait_ms = _INTERVAL_MIN_MS  # Notice soon when the restore is resumed.
+                if self._broker.is_restore_paused or not has_lease:
+                    wait_ms = _INTERVAL_MIN_MS  # Nothing wakes this task when either state ends.
                 del trimmers  # They would keep deleted partitions in memory during the wait.
                 await self._env.clock.wait_for_chore(self._wake, wait_ms)
 
