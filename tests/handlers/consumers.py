@@ -92,7 +92,7 @@ class InProcess:
         return self.life.left_s < inf
 
     def stop(self):
-        self.life.left_s = trio.current_time()
+        self.life.left_s = min(trio.current_time(), self.life.left_s)
 
     def kill(self):
         self.life.left_s = min(trio.current_time(), self.life.left_s)

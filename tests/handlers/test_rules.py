@@ -709,6 +709,15 @@ def test_the_repeat_of_a_killed_workers_job_needs_its_own_reason(at_s, line, is_
     assert ("repeats_have_reasons" in broken(program, history)) == is_broken
 
 
+@pytest.mark.parametrize(("killed_s", "is_broken"), [(299, True), (301, False)])
+def test_a_killed_worker_has_nacked_only_a_job_that_was_past_its_timeout(killed_s, is_broken):
+    line = "jobs will run again: reason=nacked topic=t group=g count=1 ids='long.0'"
+    program, history = case([(_LONG, 0), (_LONG, 302, 1)], workers=2, reasons=[parse(302, line)])
+    vars(history.lives[0]).update(left_s=killed_s, was_killed=True)
+    vars(history.calls[0]).update(end_s=killed_s, has_failed=True)
+    assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+
+
 @pytest.mark.parametrize(
     "name", ["worker_lost", "interrupted", "timed_out", "unreported", "silent"]
 )

@@ -59,8 +59,10 @@ def _justified(view, earlier, later):
     was_frozen = is_lost and overlap(life.stalls, *span)
     is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
     is_given_up = life.plan.kind == "webhook" or earlier.has_commit_timed_out
+    is_cut_short = is_dead and earlier.end_s == life.left_s
+    is_overdue = earlier.end_s >= earlier.start_s + life.plan.timeout_s
     fits = {
-        "nacked": earlier.has_failed and not (is_dead and earlier.end_s == life.left_s),
+        "nacked": earlier.has_failed and (is_overdue or not is_cut_short),
         "interrupted": has_left or (is_given_up and is_unsettled),
         "worker_lost": is_dead or (is_lost and (is_unsettled or was_frozen)),
         "silent": was_frozen,

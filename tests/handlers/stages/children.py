@@ -149,7 +149,7 @@ class ChildConsumer:
         if self.life.joined_s == inf:  # It may not handle the signal yet.
             self.kill()
         else:
-            self.life.left_s = trio.current_time()
+            self.life.left_s = min(trio.current_time(), self.life.left_s)
             self._process.terminate()
 
     def kill(self):
