@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from chronosdb.client import connect
+from chronosdb.testing.network import Pipe
 from tests.support.in_process import broker
 
 GRACE_S = 5
@@ -34,6 +35,10 @@ class Line:
 
     async def reset(self):
         await self._streams.pop().aclose()
+
+    def hold_back(self):
+        """From now on, the node reads nothing that the client sends, not even the end."""
+        self._streams[-1]._stream._outgoing = Pipe()
 
     def block(self):
         self._open = trio.Event()

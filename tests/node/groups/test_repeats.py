@@ -11,7 +11,7 @@ from chronosdb.client import Worker, connect
 from chronosdb.node.monitoring import prometheus
 from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition.delivering.repeat_log import LINES_MAX, PERIOD_S
-from tests.node.groups.running_jobs import GRACE_S, Line, crash, join, standalone, start
+from tests.node.groups.running_jobs import GRACE_S, Line, crash, join, publish, standalone, start
 from tests.node.groups.support import freezable
 
 pytestmark = pytest.mark.long
@@ -68,6 +68,17 @@ async def test_a_lost_worker_is_named_with_its_running_jobs_and_not_its_buffer(c
     [text] = lines()
     about = r"reason=worker_lost topic=t group=g host='.+' pid=\d+ member='.+'"
     assert re.fullmatch(f"jobs will run again: {about} count=2 ids='a', 'b'", text)
+
+
+async def test_a_job_is_named_if_a_write_fails_before_its_start_is_read(clock, lines):
+    async with standalone(clock) as (node, db), busy_worker(node, concurrency=2) as line:
+        line.hold_back()
+        await publish(db, "a")
+        await trio.sleep(0.1)
+        await cut(line)
+        await publish(db, "b")  # This makes the node write to the worker.
+        assert await counted(node) == {"worker_lost": 2}
+    assert lines()[0].endswith("ids='a', 'b'")
 
 
 async def test_a_retried_dead_letter_is_named_by_the_id_that_its_handler_sees(clock, lines):

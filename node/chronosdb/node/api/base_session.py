@@ -120,6 +120,11 @@ class BaseSession:
         for member in self._subscriptions.values():
             member.has_timed_out = True
 
+    def note_unread_input(self) -> None:
+        """Record that a failed write ends the connection before the end of its input was read."""
+        for member in self._subscriptions.values():
+            member.has_unread_input = True
+
     def note_lost_relay(self) -> None:
         """Record that the connection has ended with the node that relayed it."""
         for member in self._subscriptions.values():

@@ -174,7 +174,12 @@ class Connection:
         self._send(m.Closing(reason[:MAX_REASON_CHARS]))
 
     async def _write(self) -> None:
-        await self._outgoing.pump(self._progress.set)
+        try:
+            await self._outgoing.pump(self._progress.set)
+        except trio.BrokenResourceError:
+            if not self._outgoing.closing:
+                self._requests.session.note_unread_input()
+            raise
         self._scope.cancel()
 
     async def _read(self) -> None:

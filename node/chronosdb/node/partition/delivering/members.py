@@ -75,6 +75,8 @@ class Member(Protocol):
     has_timed_out: bool = False
     #: Whether its connection has ended with the node that relayed it, so that it is probably alive.
     has_lost_relay: bool = False
+    #: Whether a failed write has ended its connection, so that its last messages may be unread.
+    has_unread_input: bool = False
     #: The number of events that it has been sent.
     sent: int = 0
     #: None if it may be sent as many events as it has credits, in any group.

@@ -50,7 +50,7 @@ class Repeats:
         # A member that names an event has started it. After a failure of the network, the last
         # announcements may be missing.
         is_informed = reason in {Reason.WORKER_LOST, Reason.EVICTED, Reason.RESET, Reason.TIMED_OUT}
-        is_informed &= not member.has_lost_relay
+        is_informed &= not (member.has_lost_relay or member.has_unread_input)
         unstarted = member.unannounced(partition) if is_informed else NO_RUNS
         for start, stop, lease in ended:
             runs = unstarted.gaps(start, stop) if lease.stage is Stage.BUFFERED else [(start, stop)]
