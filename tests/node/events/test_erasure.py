@@ -16,6 +16,7 @@ from chronosdb.client import (
     NotFound,
     Overloaded,
 )
+from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.router import Router
 from chronosdb.node.events import erasure
 from chronosdb.node.events.withdrawing import Withdrawer
@@ -312,6 +313,29 @@ async def test_a_replica_that_was_away_removes_the_bytes_when_it_returns(autojum
         await finished(db)
         assert not holders(*nodes.running)
         assert await replayed(db) == KEPT
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("removal_s", [0, 10])
+async def test_an_erasure_waits_for_a_node_whose_replica_has_moved_away(
+    autojump_clock, monkeypatch, removal_s
+):
+    remove = PartitionOpener.remove
+
+    async def slow_remove(*arguments):
+        await trio.sleep(removal_s)
+        await remove(*arguments)
+
+    monkeypatch.setattr(PartitionOpener, "remove", slow_remove)
+    async with cluster(autojump_clock, erasure_delay_ms=0) as nodes, nodes.library() as db:
+        await fill(db, replication=2)
+        former = nodes[(await nodes.wait_for_leaders()).leaders[0]]
+        assert any("journal" in path for path in holders(former))
+        while await db.cluster.drain(former.name):  # noqa: ASYNC110
+            await trio.sleep(0.5)
+        await db.erase("t", key="gone")
+        await finished(db)
+        assert not holders(*nodes.running)
 
 
 @pytest.mark.long

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from itertools import count
+from pathlib import Path
 from random import Random
 from typing import cast
 
@@ -12,7 +14,16 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import remove_orphans, remove_partition
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
-from chronosdb.wal import Draft, KeyValue, Log, LogOptions, MemoryKV, ViewsUnavailable
+from chronosdb.wal import (
+    Draft,
+    KeyValue,
+    LevelKV,
+    Log,
+    LogOptions,
+    MemoryKV,
+    OsDisk,
+    ViewsUnavailable,
+)
 from chronosdb.wal.layout import DataDir
 
 DATA = DataDir("/data")
@@ -52,6 +63,9 @@ class Rows:
     def namespaced(self, _prefix: bytes) -> Rows:
         return self
 
+    def get(self, _key: bytes) -> None:
+        return None
+
     def scan(self, _start: bytes):
         return iter([(b"meta", b"")])
 
@@ -89,3 +103,16 @@ def test_a_power_cut_during_removal_leaves_all_or_nothing(survives):
         assert log.next_offset in ((0,) if is_done else (0, 4))
         if is_done:
             return
+
+
+def test_a_removed_replicas_outbox_leaves_the_files_of_the_views(tmp_path):
+    def holders():
+        return [one for one in (tmp_path / "views").iterdir() if b"canary" in one.read_bytes()]
+
+    data_dir = DataDir(str(tmp_path))
+    Path(data_dir.partitions).mkdir()
+    with closing(LevelKV.open_or_rebuild(str(tmp_path / "views"))) as views:
+        views.namespaced(MOVED.log_id).write([(b"outbox", b"canary")], ())
+        assert holders()
+        remove_partition(OsDisk(), data_dir, views, MOVED)
+        assert not holders()

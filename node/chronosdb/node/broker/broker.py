@@ -196,6 +196,10 @@ class Broker:
         """Return read access to a partition that this node follows, or None. Raises NotFound."""
         return self._partition_manager.following(self.topic(topic), index)
 
+    def is_removing(self, topic: str, index: int) -> bool:
+        """Tell whether this node's files may still hold a replica that has moved away."""
+        return self._partition_manager.is_removing(self.topic(topic), index)
+
     def followers(self, topic: str, index: int) -> list[str]:
         """Return the client addresses of a partition's in-sync followers, in random order."""
         return self._partition_manager.followers(self.topic(topic), index)

@@ -58,6 +58,10 @@ class PartitionManager(Protocol):
         """Return read access to the partition if this node is one of its followers."""
         ...
 
+    def is_removing(self, info: TopicInfo, index: int, /) -> bool:
+        """Tell whether this node's files may still hold a replica that has moved away."""
+        ...
+
     def committed(self, info: TopicInfo, index: int, /) -> tuple[Log, int] | None:
         """Return this node's log of a partition and the end of its committed records, if it is open."""
         ...

@@ -131,6 +131,11 @@ class ReplicatedPartitions(PartitionManager):
         return None if state is None else self._replica_manager.following(state.identity)
 
     @override
+    def is_removing(self, info: TopicInfo, index: int) -> bool:
+        state = self._states.get((info.id, index))
+        return state is not None and state.desired is None
+
+    @override
     def committed(self, info: TopicInfo, index: int) -> tuple[Log, int] | None:
         state = self._states.get((info.id, index))
         return None if state is None else self._replica_manager.committed(state.identity)
@@ -290,6 +295,9 @@ class ReplicatedPartitions(PartitionManager):
             if state.held:
                 await self._replica_manager.drop(state.identity)
                 await self._opener.remove(state.identity)
+                if state.identity.topic_id in self._topics:
+                    # The journal has copies of its records, which no erasure will find here (I25).
+                    await self._opener.loop.wait_for_trim()
                 state.held = False
             else:
                 async with self._opening:

@@ -103,6 +103,10 @@ class StandalonePartitions(PartitionManager):
         return None
 
     @override
+    def is_removing(self, _info: TopicInfo, _index: int, /) -> bool:
+        return False
+
+    @override
     def committed(self, info: TopicInfo, index: int, /) -> tuple[Log, int] | None:
         partition = self.leading(info, index)
         return None if partition is None else (partition.history().log, partition.applied_lsn)

@@ -8,7 +8,6 @@ each has then either arrived, or never will.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from operator import add
@@ -115,28 +114,32 @@ class Eraser:
         sources = await self._waiting_sources(topic)
         located = await self._locate(_partitions(*own))
         located |= await self._locate((sources | self._sources(located)) - located.keys())
-        by_node = defaultdict[str, list[_Address]](list)
+        # Every live node is asked, because it may still be deleting a replica that has moved away.
+        by_node: dict[str, set[_Address]] = {node: set() for node in self._fanout.nodes()}
+        asked: list[_Address] = []
         waiting: list[m.WaitingReplica] = []
         for (name, index), erasures in sorted(located.items()):
             info = self._broker.topic(name)
             # The copies that a split makes may be older than an erasure.
             has_copies = info.running_split or info.partitions != counts.get(name)
-            for node in info.replicas[index] if erasures.end_lsn else ():
-                if has_copies:
-                    waiting.append(m.WaitingReplica(name, index, node, is_open=True))
-                else:
-                    by_node[node].append((name, index))
+            if erasures.end_lsn and has_copies:
+                nodes = info.replicas[index]
+                waiting += (m.WaitingReplica(name, index, node, is_open=True) for node in nodes)
+            elif erasures.end_lsn:
+                asked.append((name, index))
+                for node in info.replicas[index]:
+                    by_node.setdefault(node, set()).add((name, index))
 
         async def ask(node: str) -> None:
-            held = by_node[node]
-            lsns: list[int | None] = [None] * len(held)
+            lsns: list[int | None] = [None] * len(asked)
             with suppress(ChronosError):
-                lsns = (await self._fanout.request(node, f.ReportRemoval(held), f.Removal)).lsns
-            for address, lsn in zip(held, lsns, strict=False):
-                if (lsn or 0) < located[address].end_lsn:
+                lsns = (await self._fanout.request(node, f.ReportRemoval(asked), f.Removal)).lsns
+            for address, lsn in zip(asked, lsns, strict=False):
+                has_files = lsn is not None or address in by_node[node]
+                if has_files and (lsn or 0) < located[address].end_lsn:
                     waiting.append(m.WaitingReplica(*address, node, is_open=lsn is not None))
 
-        await run_each(by_node, ask, _CONCURRENT)
+        await run_each(by_node if asked else (), ask, _CONCURRENT)
         waiting.sort(key=lambda one: (one.is_open, one.topic, one.partition, one.node))
         return m.ErasureReply(
             f.NO_REQUEST, m.ErasureStatus(not waiting, len(waiting), waiting[:MAX_LISTED_REPLICAS])
@@ -289,6 +292,9 @@ class Eraser:
         for name, index in request.partitions:
             lsns.append(None)
             with suppress(ChronosError):
+                if self._broker.is_removing(name, index):
+                    lsns[-1] = 0
+                    continue
                 follower = self._broker.following(name, index)
                 state = (follower or self._broker.partition(name, index).history()).state
                 erasures = state.erasures

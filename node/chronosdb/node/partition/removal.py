@@ -17,6 +17,7 @@ from itertools import islice
 from typing import Final
 
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.views.state import purge_outbox
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.wal import Disk, DiskFull, KeyValue
 from chronosdb.wal.layout import DataDir, join
@@ -50,7 +51,12 @@ def removal_steps(
         disk.fsync_dir(directory)
         disk.rmdir(directory)
         disk.fsync_dir(data_dir.partitions)
-    yield from _delete_rows(views.namespaced(identity.log_id))
+    store = views.namespaced(identity.log_id)
+    try:
+        purge_outbox(store)
+    except DiskFull as error:
+        logger.warning("payloads of %s may remain in the views: %s", identity.directory, error)
+    yield from _delete_rows(store)
     unmark(disk, data_dir, identity)
 
 

@@ -492,7 +492,10 @@ class ReportRemoval(Message, frozen=True, array_like=True, tag=459):
 
 
 class Removal(Message, frozen=True, array_like=True, tag=460):
-    """For each replica, the LSN up to which its erasures are finished; None if it is not open."""
+    """For each replica, the LSN up to which its erasures are finished.
+
+    It is 0 while the node deletes the replica, and otherwise None if the replica is not open.
+    """
 
     lsns: list[Count | None]
 

@@ -56,6 +56,7 @@ logger = logging.getLogger(__name__)
 _META_KEY: Final = b"meta"
 _EXPIRED_KEY: Final = b"forgotten"
 _OUTBOX: Final = b"outbox"
+_AROUND_OUTBOX: Final = _OUTBOX[:-1], _OUTBOX + b"\0"
 _RESULTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _GROUP_KINDS: Final = frozenset(
@@ -456,7 +457,7 @@ class PartitionState:
     def drop_old_outboxes(self) -> None:
         """Compact the outbox's rows, so that relayed effects leave the files. Blocking I/O."""
         if self.outbox.is_used:
-            self._store.compact(_OUTBOX[:-1], _OUTBOX + b"\0")
+            self._store.compact(*_AROUND_OUTBOX)
 
     def has_excess_ids(self) -> bool:
         """Tell whether a checkpoint must free unsaved ids to keep the node within its budget."""
@@ -684,6 +685,13 @@ class UnknownRecord(Exception):
             f"record kind {record.kind} at lsn {record.lsn} was written by a newer ChronosDB;"
             " start that version on this data directory"
         )
+
+
+def purge_outbox(store: KeyValue) -> None:
+    """Remove a deleted replica's outbox, which holds payloads, from the files. Blocking I/O."""
+    if store.get(_OUTBOX) is not None:
+        store.write([(_OUTBOX, b"")], ())  # The row stays, so that a crash leads here again.
+        store.compact(*_AROUND_OUTBOX)
 
 
 def saved_meta(store: KeyValue) -> _Meta | None:
