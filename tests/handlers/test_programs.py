@@ -100,7 +100,9 @@ def test_a_worker_that_turns_slow_hands_its_buffer_back():
 
 @pytest.mark.long
 def test_a_key_stays_in_order_when_an_ack_crosses_the_request_for_a_buffer():
-    assert new_faults(generate("node", 104013)) == []
+    group = Group("g", "fair", (Consumer("def", {"concurrency": 2}),), {})
+    steps = [*publish(jobs("a", 30, 0.09))]
+    assert new_faults(Program([group], steps, partitions=3, latency_s=0.01)) == []
 
 
 @pytest.mark.long

@@ -94,7 +94,12 @@ async def test_an_event_that_was_taken_back_in_a_freeze_starts_once(db, events, 
     def deliver_to_a_silent_member(member, *arguments):
         monkeypatch.undo()
         deliver(member, *arguments)
-        trio.lowlevel.current_trio_token().run_sync_soon(member.requeue_unannounced)
+        trio.lowlevel.current_trio_token().run_sync_soon(fall_silent, member)
+
+    def fall_silent(member):
+        member.silent_since_s = trio.current_time()
+        member.requeue_unannounced()
+        member.silent_since_s = None
 
     await (await anext(events)).ack()
     monkeypatch.setattr(Subscription, "deliver", deliver_to_a_silent_member)
