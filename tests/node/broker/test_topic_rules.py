@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+import trio
 
 from chronosdb.node.broker.topic_rules import check_standalone, with_replication
 from chronosdb.raft import ClusterView, CreateTopic, NodeInfo, NodeState, TopicInfo
 from chronosdb.wire.errors import InvalidArgument
+from tests.support.in_cluster import unstarted_cluster
 
 
 def cluster(*states: NodeState, topic: TopicInfo | None = None) -> ClusterView:
@@ -105,3 +107,17 @@ def test_a_standalone_node_rejects_replication(setting: str) -> None:
     check_standalone({setting: 1})
     with pytest.raises(InvalidArgument, match=f"{setting}: a single node"):
         check_standalone({setting: 2})
+
+
+@pytest.mark.long
+async def test_a_founder_that_starts_late_gets_the_third_replica(autojump_clock):
+    async with unstarted_cluster() as nodes:
+        *early, late = nodes.nodes.values()
+        for node in early:
+            node.launch()
+        for node in early:
+            await node.settled()
+        assert (await nodes.topic(partitions=1)).settings["replication"] == 3
+        await late.start()
+        await trio.sleep(20)
+        assert set((await nodes.wait_for_leaders()).isrs[0]) == set(nodes.nodes)

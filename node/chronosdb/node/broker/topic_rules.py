@@ -152,6 +152,8 @@ def exists_as_requested(command: CreateTopic, cluster: ClusterView) -> bool:
 
 def _default_replication(cluster: ClusterView) -> int:
     machines = {node.machine_name for node in cluster.nodes.values() if not node.has_left}
+    # A founder that has not started yet is known only as a voter. It gets its replicas when it does.
+    machines.update(voter for voter in cluster.voters if voter not in cluster.nodes)
     return max(1, min(DEFAULT_REPLICATION, len(machines)))
 
 
