@@ -110,7 +110,8 @@ def test_a_standalone_node_rejects_replication(setting: str) -> None:
 
 
 @pytest.mark.long
-async def test_a_founder_that_starts_late_gets_the_third_replica(autojump_clock):
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_founder_that_starts_late_gets_the_third_replica():
     async with unstarted_cluster() as nodes:
         *early, late = nodes.nodes.values()
         for node in early:
