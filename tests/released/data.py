@@ -107,7 +107,8 @@ def _directory(
     with site_for(layout, then["given"]) as site:
         unpack(folder / f"{layout}.tar.xz", site)
         if views:
-            patient = ["--lease-grace=1h"] if "receipts" in then["given"] else []
+            # A handover passes the rest of this period on to the second start, where a split awaits it.
+            patient = [f"--lease-grace={PATIENCE - 30}s"] if "receipts" in then["given"] else []
             with running(site, "--erasure-delay=30d", *patient):
                 yield from (found := _read(site, then, where))
                 yield from _resumed(site, then["given"], where)
