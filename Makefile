@@ -99,6 +99,7 @@ bench-peers: $(READY) ## compare with other servers and job libraries, installin
 	$(BIN)/python -m bench celery --record
 	$(BIN)/python -m bench jobs --record
 	$(BIN)/python -m bench mixed --record
+	$(BIN)/python -m bench entrances --record
 
 bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node and redis-server (about 7 minutes)
 	npm ci --ignore-scripts --prefix client/typescript

@@ -28,6 +28,7 @@ from bench.pieces import (
     compaction,
     dashboard,
     drain,
+    entrances,
     failover,
     fleet,
     http,
@@ -81,6 +82,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "nodes": nodes.piece,
     "machines": machines.piece,
     "http": http.piece,
+    "entrances": entrances.piece,
     "failover": failover.piece,
     "catch-up": catch_up.piece,
     "scale": scale.piece,
@@ -97,7 +99,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
 }
 
 #: Pieces that need another system, and are recorded with the comparison.
-_COMPARISONS: Final = ("bullmq", "celery", "revoke", "sends", "jobs", "mixed")
+_COMPARISONS: Final = ("bullmq", "celery", "revoke", "sends", "jobs", "mixed", "entrances")
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
@@ -111,6 +113,18 @@ _HELP: Final = {
     "percent": "How much of each limit to use.",
     "members": "Group members per client.",
     "others": "Other events that are pending in the cold cases.",
+    "nodes": "Number of nodes.",
+    "workers": "Number of worker processes of each node.",
+    "secure": "Use TLS and a token.",
+    "work": "Run only this workload. Repeatable.",
+    "checkout": "Also measure the node in the .venv of this checkout, such as the last release.",
+}
+
+#: The options that are not numbers.
+_KINDS: Final[Mapping[str, Mapping[str, Any]]] = {
+    "secure": {"is_flag": True},
+    "work": {"type": click.Choice(list(entrances.WORKS)), "multiple": True},
+    "checkout": {"type": click.Path(exists=True, file_okay=False, path_type=Path)},
 }
 
 #: Minimum option values (otherwise 1). Fewer events would measure only startup.
@@ -215,7 +229,9 @@ def _plot_command() -> click.Command:
 
 
 def _option(size: inspect.Parameter) -> click.Option:
-    """Make a numeric option, which is repeatable if the parameter's default is a tuple."""
+    """Make an option. A numeric one is repeatable if the parameter's default is a tuple."""
+    if size.name in _KINDS:
+        return click.Option([f"--{size.name}"], help=_HELP[size.name], **_KINDS[size.name])
     several = isinstance(size.default, tuple)
     kind = type(size.default[0] if several else size.default)
     number = click.IntRange if kind is int else click.FloatRange

@@ -82,7 +82,7 @@ class Lab:
     @contextmanager
     def cluster(self, size: int, *options: str, workers: int = 1) -> Iterator[list[NodeProcess]]:
         """Start a new cluster of `size` machines, and kill them on exit."""
-        with self.home() as home, ExitStack() as stack, ThreadPoolExecutor(size) as starters:
+        with self.home() as home, ExitStack() as stack:
             ports = [free_ports(workers)[0] for _ in range(size)]
             if workers > 1:
                 options += ("--workers", str(workers), "--workers-port", "0")
@@ -95,12 +95,7 @@ class Lab:
                 member = ["--node-id", f"n{n}", "--peer-listen", peers[n], "--cluster-name", "b"]
                 return NodeProcess(home / f"n{n}", [*member, way_in, ",".join(founders), *options])
 
-            # Start concurrently: no node becomes ready until a majority is running.
-            starting = [starters.submit(started, n) for n in range(len(founders))]
-            for one in wait(starting).done:
-                if one.exception() is None:
-                    stack.enter_context(one.result())
-            nodes = [one.result() for one in starting]
+            nodes = start_together(stack, started, len(founders))
             for n in range(len(founders), size):
                 self.run(_admit, nodes[0].address, f"n{n}", peers[n])
                 nodes.append(stack.enter_context(started(n)))
@@ -121,6 +116,18 @@ class Lab:
     def run_here(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in this process, so that it can inspect, kill and start nodes."""
         return _run(partial(work, *args, **kwargs))
+
+
+def start_together(
+    stack: ExitStack, start: Callable[[int], NodeProcess], count: int
+) -> list[NodeProcess]:
+    """Start a cluster's nodes concurrently, because none is ready until a majority is running."""
+    with ThreadPoolExecutor(count) as starters:
+        starting = [starters.submit(start, n) for n in range(count)]
+        for one in wait(starting).done:
+            if one.exception() is None:
+                stack.enter_context(one.result())
+    return [one.result() for one in starting]
 
 
 @contextmanager

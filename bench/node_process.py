@@ -30,14 +30,23 @@ class NodeProcess:
     As a context manager, it kills the node on exit.
     """
 
-    def __init__(self, directory: Path, options: Sequence[str] = (), shift_ms: int = 0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        options: Sequence[str] = (),
+        shift_ms: int = 0,
+        checkout: Path | None = None,
+    ) -> None:
         """Start the node with additional `options`, and wait until it is ready.
+
+        With `checkout`, run the node that is installed in its `.venv`.
 
         Raises:
             BenchError: the node exited or was not ready within `START_S_MAX`.
         """
         #: How far the wall clock of the node is ahead of the real one.
         self.shift_ms = shift_ms
+        self._checkout = checkout
         self._errors = directory / "stderr.txt"
         self.data_dir = directory / "data"
         #: The node's flags, which the commands that work on its directory also take.
@@ -47,7 +56,7 @@ class NodeProcess:
     def start(self, *options: str) -> None:
         """Start the node, on the same address as before, and with `options` for this once."""
         started_s = time.monotonic()
-        command = [*_program(self.shift_ms), *self.settings, *options]
+        command = [*_program(self.shift_ms, self._checkout), *self.settings, *options]
         with self._errors.open("ab") as errors:
             self._process = subprocess.Popen(command, stdout=-1, stderr=errors)
         try:
@@ -183,7 +192,10 @@ def cpu_s(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def _program(shift_ms: int) -> list[str]:
+def _program(shift_ms: int, checkout: Path | None) -> list[str]:
+    if checkout is not None:
+        assert not shift_ms, "only this checkout's clock can be shifted"
+        return [str(checkout / ".venv/bin/chronos-node")]
     if shift_ms:
         script = Path(__file__).with_name("shifted_node.py")
         return [sys.executable, "-P", str(script), str(shift_ms)]

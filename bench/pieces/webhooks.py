@@ -21,7 +21,12 @@ from bench.quantiles import spread
 from chronosdb.client import Client, Delivery, Event, Worker, connect
 
 _NAME: Final = "bench"
-_ALLOW: Final = ("--webhook-allow", "http://127.0.0.1:*", "--webhook-allow-net", "127.0.0.1")
+ALLOW_LOOPBACK: Final = (
+    "--webhook-allow",
+    "http://127.0.0.1:*",
+    "--webhook-allow-net",
+    "127.0.0.1",
+)
 _PARTITIONS: Final = 4
 #: The time for starting the client processes and publishing, before the first event is due.
 _LEAD_MS: Final = 5000
@@ -44,7 +49,7 @@ def piece(events: int = 20_000, rate: int = 200, seconds: float = 15.0) -> Piece
     return Piece("webhooks", title, cases)
 
 
-class _Receiver(asyncio.Protocol):
+class Receiver(asyncio.Protocol):
     """Responds 204 at once. It reads just enough of a request to leave the CPU to the node."""
 
     def __init__(self, arrived: Callable[[bytes, int], None]) -> None:
@@ -75,9 +80,7 @@ async def _webhook(db: Client, events: int) -> AsyncIterator[list[tuple[bytes, f
         if len(calls) == events:
             done.set()
 
-    server = await asyncio.get_running_loop().create_server(
-        partial(_Receiver, arrived), "127.0.0.1"
-    )
+    server = await asyncio.get_running_loop().create_server(partial(Receiver, arrived), "127.0.0.1")
     await db.webhooks.create(
         _NAME, "hook", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
     )
@@ -93,7 +96,7 @@ async def _webhook(db: Client, events: int) -> AsyncIterator[list[tuple[bytes, f
 
 @contextmanager
 def _node(lab: Lab) -> Iterator[NodeProcess]:
-    with lab.home() as home, NodeProcess(home, _ALLOW) as node:
+    with lab.home() as home, NodeProcess(home, ALLOW_LOOPBACK) as node:
         yield node
 
 
