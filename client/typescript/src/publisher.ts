@@ -43,6 +43,8 @@ interface Entry {
 interface Lane {
   topic: string;
   partition?: number;
+  /** The unsent parts of a refused request. They go before the entries that are `waiting`. */
+  parts: Entry[][];
   waiting: Entry[];
 }
 
@@ -142,7 +144,7 @@ export class Publisher {
     const max_wait = duration("max_wait", given.max_wait);
     const idempotency_key = replace || if_pending ? randomUUID() : undefined;
     const options = { acks, replace, max_wait, if_pending, until, idempotency_key };
-    const lane = this.#lanes.get(topic) ?? { topic, waiting: [] };
+    const lane = this.#lanes.get(topic) ?? { topic, parts: [], waiting: [] };
     if (!this.#lanes.has(topic)) {
       this.#lanes.set(topic, lane);
       void this.#drain(lane, () => this.#lanes.delete(topic));
@@ -186,7 +188,7 @@ export class Publisher {
     for (const partition of new Set(
       entries.map(({ json }) => partitionOf(json, detours.partitions)),
     )) {
-      const lane = { topic, partition, waiting: [] };
+      const lane = { topic, partition, parts: [], waiting: [] };
       detours.lanes.set(partition, lane);
       added.push(lane);
     }
@@ -215,6 +217,12 @@ export class Publisher {
 
   /** Send entries until each is resolved, rejected or in another lane. */
   async #send(lane: Lane, entries: Entry[]): Promise<void> {
+    for (let part: Entry[] | undefined = entries; part; part = lane.parts.shift()) {
+      await this.#sendPart(lane, part);
+    }
+  }
+
+  async #sendPart(lane: Lane, entries: Entry[]): Promise<void> {
     if (lane.partition === undefined) entries = this.#divert(lane.topic, entries);
     const attempt = (attemptMs: number) => this.#attempt(lane, entries, attemptMs);
     try {
@@ -222,7 +230,7 @@ export class Publisher {
     } catch (error) {
       if (!(error instanceof ChronosError)) entries.forEach((entry) => entry.reject(error));
       else if (entries.length > 1 && EVENT_FAULTS.includes(error.code)) {
-        for (const part of this.#isolate(entries, error)) await this.#send(lane, part);
+        lane.parts.unshift(...this.#isolate(entries, error));
       } else this.#fail(lane, entries, error);
     }
   }
@@ -244,7 +252,8 @@ export class Publisher {
       const isPartial = error.retryable && typeof partitions === "number";
       if (lane.partition !== undefined && isPartial && error.message.includes("max_pending")) {
         // The partition is nearly full, so try again with half of the events.
-        lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2)));
+        const half = entries.splice(Math.ceil(entries.length / 2));
+        lane.waiting.unshift(...half, ...lane.parts.splice(0).flat());
       }
       if (!isPartial || lane.partition !== undefined) throw error;
       this.#detour(lane.topic, partitions, entries.splice(0));
