@@ -104,6 +104,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Replace(1, "orders", 0, _BATCH, bytes(16)),
     m.Debounce(1, "orders", 0, _BATCH, bytes(16), max_wait_ms=1000),
     m.GuardedReplace(1, "orders", 0, _BATCH, bytes(16), absent=[("mail", b"a")]),
+    m.PublishInOrder(1, "orders", 0, _BATCH, None, 4, 7, 2, True),
     m.KeepPending(1, "orders", 0, _BATCH, bytes(16)),
     m.ReplaceUnstarted(1, "orders", 0, _BATCH, bytes(16), max_wait_ms=1000),
     m.KeepUnstarted(1, "orders", 0, _BATCH, bytes(16), waited_ms=1000),

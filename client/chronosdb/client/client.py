@@ -503,7 +503,7 @@ class Client:
         publish = partial(self._publish_many, topic, acks=check_acks(acks))
         find_partition = await partition_finder(self._cluster, self._topics, topic)
         publisher = BufferedPublisher(
-            in_order(self._cluster, publish, find_partition),
+            publish,
             find_partition,
             self._tasks,
             self._seams,
@@ -511,6 +511,7 @@ class Client:
             max_batch=check_count("max_batch", max_batch, 1, MAX_BATCH_EVENTS),
             max_buffered=check_count("max_buffered", max_buffered, 1, 1_000_000),
             topic=topic,
+            each=in_order(self._cluster, find_partition),
         )
         try:
             yield publisher

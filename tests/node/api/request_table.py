@@ -27,6 +27,7 @@ REQUESTS = [
         m.GuardedReplace(0, "idle", 0, BATCH, b"g" * 16, absent=[("t", b"a")]),
         "publish topic idle, change topic idle, read topic idle, read topic t",
     ),
+    (m.PublishInOrder(0, "idle", 0, BATCH), "publish topic idle"),
     (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Final, Protocol, TypeAlias, TypeVar
 
 import anyio
@@ -48,13 +49,17 @@ IN_FLIGHT: Final = 64
 
 #: A request in flight: its connection and response future.
 SentRequest: TypeAlias = tuple[Connection, ResponseFuture]
+Send: TypeAlias = Callable[[RequestFactory, Connection], SentRequest]
 
 
 class Sequencer(Protocol):
     """Decides when the requests of `Cluster.call_all` are sent and retried."""
 
+    def can_be_followed(self) -> bool:
+        """Tell whether a request may start before those in flight have finished."""
+
     async def start(
-        self, partition: Partition, send: Callable[[Connection], SentRequest]
+        self, partition: Partition, make_request: RequestFactory, send: Send
     ) -> SentRequest | None:
         """Do as `Cluster.start`."""
 
@@ -74,6 +79,8 @@ class Cluster:
     def __init__(self, nodes: ConnectionPool, retry: Retry, tasks: TaskGroup) -> None:
         self.retry = retry
         self.leaders = LeaderCache()
+        #: Yields an unused `stream` for `PublishInOrder`.
+        self.stream_ids = count()
         self._nodes = nodes
         self._refresher = MetadataRefresher(self.leaders, nodes, tasks)
         nodes.on_leaders_changed = self._refresher.notify
@@ -239,9 +246,9 @@ class Cluster:
 
         try:
             for partition, make_request, nbytes in requests:
-                while in_flight and size + nbytes > budget:
+                while in_flight and (size + nbytes > budget or not via.can_be_followed()):
                     size -= await finish_oldest()
-                sent_request = await via.start(partition, partial(send, make_request))
+                sent_request = await via.start(partition, make_request, send)
                 in_flight.append((partition, make_request, sent_request, nbytes))
                 size += nbytes
             while in_flight:
@@ -258,15 +265,19 @@ class Cluster:
             abandoned = True
         return responses
 
+    def can_be_followed(self) -> bool:
+        """Return True: without another `Sequencer`, requests may overtake each other."""
+        return True
+
     async def start(
-        self, partition: Partition, send: Callable[[Connection], SentRequest]
+        self, partition: Partition, make_request: RequestFactory, send: Send
     ) -> SentRequest | None:
         """Make a request's first attempt with `send`. Return None if there is no connection yet."""
         if self._nodes.clustered:
             to = self.open(partition) or await self._try_connection(partition)
         else:
             to = self._nodes.some
-        return None if to is None else send(to)
+        return None if to is None else send(make_request, to)
 
     # ---- connections -------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 from typing import Final
 
 import anyio
@@ -20,7 +21,7 @@ from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
-from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_each
+from chronosdb.client.publishing.outcomes import Outcome, PublishEach, PublishMany, publish_each
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
@@ -110,11 +111,12 @@ class BufferedPublisher:
         max_batch: int,
         max_buffered: int,
         topic: str = "",
+        each: PublishEach = publish_each,
     ) -> None:
         self._now_ms = seams.now_ms
         self._ids = IdGenerator(seams)
         self._topic = topic
-        self._publish = publish
+        self._publish = partial(each, publish)
         self._partition = partition
         self._tasks = tasks
         self._linger = linger
@@ -276,7 +278,7 @@ class BufferedPublisher:
             raise
 
     async def _send(self, batch: list[Sent]) -> None:
-        outcomes = await publish_each(self._publish, [sent.event for sent in batch])
+        outcomes = await self._publish([sent.event for sent in batch])
         self._settle_all(batch, outcomes)
         # An error's traceback can reach this stack frame, and must not keep the handles alive.
         batch.clear()

@@ -15,6 +15,8 @@ from chronosdb.wire.errors import ChronosError, NotFound
 #: Stores events, all of which have ids; see `Client.publish_many`.
 PublishMany: TypeAlias = Callable[[Sequence[Event]], Awaitable[list[PublishResult]]]
 Outcome: TypeAlias = PublishResult | ChronosError
+#: Does as `publish_each`.
+PublishEach: TypeAlias = Callable[[PublishMany, Sequence[Event]], Awaitable[list[Outcome]]]
 
 
 async def publish_each(

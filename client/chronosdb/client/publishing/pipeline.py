@@ -1,42 +1,56 @@
-"""Keeps a buffered publisher's batches in order when they are retried (guarantee I6).
+"""Keeps pipelined publishes in order when they are refused or retried (guarantee I6).
 
-A node handles the publishes of one connection in order. So a batch may follow unanswered ones on
-their connection. Once one of those has failed, only the oldest batch is sent or retried.
+A request may follow unanswered ones on their connection, as a `PublishInOrder`: if the node refuses
+one, it refuses those behind it too. After a failure, only the oldest request is sent or retried, and
+a batch stays the oldest until each of its events has an outcome. A node that lacks `PublishInOrder`
+gets one request at a time.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
-from typing import TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 import anyio
 
-from chronosdb.client.network.cluster import Cluster, SentRequest
+from chronosdb.client.network.cluster import Cluster, Send, SentRequest
 from chronosdb.client.network.connection import Connection, RequestFactory
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.publishing.outcomes import PublishMany
+from chronosdb.client.publishing.outcomes import Outcome, PublishEach, publish_each
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, Overloaded
+from chronosdb.wire.messages.events import OUT_OF_ORDER
 
 R = TypeVar("R", bound=m.Message)
 T = TypeVar("T")
+#: A `PublishMany` that takes an `order`.
+_Publish: TypeAlias = Callable[..., Awaitable[list[PublishResult]]]
+
+#: A batch keeps this part of its timeout behind one that was refused for all of it, because the
+#: node may well accept this one.
+_LAST_CHANCE: Final = 0.1
 
 
 @dataclass(slots=True)
 class _Pipeline:
     """The unfinished batches of one partition, oldest first."""
 
+    stream: int
+    #: The last `sequence` by partition. There are several partitions after a split.
+    sequences: Counter[Partition] = field(default_factory=Counter)
     batches: list[OrderedBatch] = field(default_factory=list)
     #: Fires when a batch has sent its last request, and when it ends.
     changed: Signal = field(default_factory=Signal)
-    #: When a request last succeeded.
+    #: The time before which waiting does not count towards a timeout.
     progress_s: float = -inf
 
 
@@ -48,8 +62,19 @@ class OrderedBatch:
         self._pipeline = pipeline
         self._began_s = anyio.current_time()
         self._partitions = 0
-        self._first_attempts: list[tuple[Partition, SentRequest | None]] = []
+        #: Those of the requests that have not succeeded yet.
+        self._first_attempts = deque[tuple[Partition, SentRequest | None]]()
         self._is_sent = False
+        self._has_failed = False
+        pipeline.batches.append(self)
+
+    async def publish(self, publish: _Publish, events: Sequence[Event]) -> list[PublishResult]:
+        """Publish the batch's events, or some of them after the batch was refused."""
+        try:
+            return await publish(events, order=self)
+        except ChronosError:
+            self._has_failed = True
+            raise
 
     def track(self, requests: Iterable[T], partitions: int) -> Iterator[T]:
         """Yield the requests for a topic of that many partitions, then let the next batch follow."""
@@ -65,14 +90,19 @@ class OrderedBatch:
         return self._pipeline.batches[0] is self
 
     async def start(
-        self, partition: Partition, send: Callable[[Connection], SentRequest]
+        self, partition: Partition, make_request: RequestFactory, send: Send
     ) -> SentRequest | None:
         """Make a request's first attempt once it cannot overtake another, or leave it to `finish`."""
         batches = self._pipeline.batches
         while not all(one.admits_next(self._partitions) for one in batches[: batches.index(self)]):
             await self._pipeline.changed.wait()
-        connection = self._cluster.open(partition) if self._needs_no_retry() else None
-        first = None if connection is None else send(connection)
+        connection = self._cluster.open(partition) if self.can_be_followed() else None
+        if connection is not None and _keeps_order(connection):
+            self._pipeline.sequences[partition] += 1
+            follows = any(one.awaits(partition) for one in batches)
+            place = self._pipeline.stream, self._pipeline.sequences[partition], follows
+            make_request = partial(_request_in_order, make_request, place)
+        first = None if connection is None else send(make_request, connection)
         self._first_attempts.append((partition, first))
         return first
 
@@ -85,7 +115,7 @@ class OrderedBatch:
     ) -> R:
         """Wait for the earlier batches, and then do as `Cluster.finish`.
 
-        Waiting counts towards the timeout unless they succeed, so timeouts do not add up.
+        Waiting counts towards the timeout unless they get a final answer, so timeouts do not add up.
         """
         pipeline = self._pipeline
         has_waited = not self.is_oldest
@@ -95,38 +125,69 @@ class OrderedBatch:
             # Otherwise each batch in turn would wait for the former leader.
             first = first[0], ResponseFuture(0)
             first[1].resolve(to_failed(error))
+        if first and isinstance(reply := first[1].response, m.Failed):
+            first = None if OUT_OF_ORDER in reply.details else first  # That needs no backoff.
         spent_s = anyio.current_time() - max(self._began_s, pipeline.progress_s)
-        response = await self._cluster.finish(partition, make_request, first, expected, spent_s)
+        try:
+            response = await self._cluster.finish(partition, make_request, first, expected, spent_s)
+        except ChronosError as error:
+            self._has_failed = True
+            if not error.retryable:
+                pipeline.progress_s = anyio.current_time()
+            elif isinstance(error, Overloaded):
+                used_s = (1 - _LAST_CHANCE) * self._cluster.retry.timeout_s
+                pipeline.progress_s = anyio.current_time() - used_s
+            raise
         pipeline.progress_s = anyio.current_time()
+        self._first_attempts.popleft()
         return response
 
     def admits_next(self, partitions: int) -> bool:
         """Tell whether a batch for that many partitions would arrive after this one if sent now."""
-        return self._is_sent and partitions == self._partitions and self._needs_no_retry()
+        return self._is_sent and partitions == self._partitions and self.can_be_followed()
 
-    def _needs_no_retry(self) -> bool:
-        """Tell whether each request so far went to the current leader, and has not failed."""
-        return all(
+    def awaits(self, partition: Partition) -> bool:
+        """Tell whether the batch has an unfinished request for a partition."""
+        return any(one == partition for one, _ in self._first_attempts)
+
+    def can_be_followed(self) -> bool:
+        """Tell whether each request so far is in the current leader's stream, and has not failed."""
+        return not self._has_failed and all(
             first is not None
             and first[0] is self._cluster.open(partition)
+            and _keeps_order(first[0])
             and not isinstance(first[1].response, m.Failed)
             for partition, first in self._first_attempts
         )
 
 
-def in_order(
-    cluster: Cluster,
-    publish: Callable[..., Awaitable[list[PublishResult]]],
-    partition_of: Callable[[Event], int],
-) -> PublishMany:
-    """Wrap `publish`, which takes an `order`, so that the calls for a partition keep their order."""
-    pipelines = defaultdict[int, _Pipeline](_Pipeline)
+def _keeps_order(connection: Connection) -> bool:
+    return connection.welcome.feature_level >= m.PublishInOrder.level
 
-    async def publish_batch(events: Sequence[Event]) -> list[PublishResult]:
+
+def _request_in_order(
+    make_publish: RequestFactory, place: tuple[int, int, bool], number: int
+) -> m.PublishInOrder:
+    plain = make_publish(number)
+    assert isinstance(plain, m.Publish)
+    fields = plain.topic, plain.partition, plain.batch, plain.acks, plain.partitions
+    return m.PublishInOrder(number, *fields, *place)
+
+
+def lone_batch(cluster: Cluster) -> OrderedBatch:
+    """Return a batch that only keeps its own requests in order."""
+    return OrderedBatch(cluster, _Pipeline(next(cluster.stream_ids)))
+
+
+def in_order(cluster: Cluster, partition_of: Callable[[Event], int]) -> PublishEach:
+    """Return a `publish_each` whose calls for a partition keep their order."""
+    pipelines = defaultdict[int, _Pipeline](lambda: _Pipeline(next(cluster.stream_ids)))
+
+    async def publish_batch(publish: _Publish, events: Sequence[Event]) -> list[Outcome]:
         pipeline = pipelines[partition_of(events[0])]
-        pipeline.batches.append(batch := OrderedBatch(cluster, pipeline))
+        batch = OrderedBatch(cluster, pipeline)
         try:
-            return await publish(events, order=batch)
+            return await publish_each(partial(batch.publish, publish), events)
         finally:
             pipeline.batches.remove(batch)
             pipeline.changed.fire()

@@ -22,7 +22,7 @@ from chronosdb.client.publishing.columns import (
 from chronosdb.client.publishing.guard import Guard, request_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.partial_failure import describe_failure
-from chronosdb.client.publishing.pipeline import OrderedBatch
+from chronosdb.client.publishing.pipeline import OrderedBatch, lone_batch
 from chronosdb.client.publishing.shared_frames import (
     SMALL_BATCH_BYTES,
     SharedFrames,
@@ -165,12 +165,8 @@ async def _publish(
     """
     pieces: list[_Piece] = []
     widest = columns.widest
-    # By joining a queued request, a batch could overtake a larger one that is queued behind that.
-    may_share = reusing is None and (order is None or order.is_oldest)
-    groups = columns.by_partition(partitions)
-    if done := {index for piece, _ in stored for index in piece.indices}:
-        rest = ((number, [i for i in group if i not in done]) for number, group in groups.items())
-        groups = {number: group for number, group in rest if group}
+    may_share = reusing is None and order is None
+    groups = _unstored(columns.by_partition(partitions), stored)
     for number, group in groups.items():
         nbytes = widest * len(group)
         if may_share and nbytes <= SMALL_BATCH_BYTES:
@@ -181,6 +177,8 @@ async def _publish(
     requests = _requests(
         topic, partitions, columns, pieces, acks, reusing=reusing, connection_to=cluster.open
     )
+    if may_share and len(pieces) > len(groups) and cluster.supports(m.PublishInOrder):
+        order = lone_batch(cluster)
     if order is not None:
         requests = order.track(requests, partitions)
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
@@ -209,6 +207,17 @@ async def _publish(
             if piece.small is not None:
                 piece.small.abandoned = True
     return _in_order(columns, [*stored, *zip(pieces, responses, strict=True)])
+
+
+def _unstored(
+    groups: dict[int, list[int]], stored: Sequence[tuple[_Piece, m.Published]]
+) -> dict[int, list[int]]:
+    """Remove the stored events from each partition's indices."""
+    if not stored:
+        return groups
+    done = {index for piece, _ in stored for index in piece.indices}
+    rest = ((number, [i for i in group if i not in done]) for number, group in groups.items())
+    return {number: group for number, group in rest if group}
 
 
 def partition_of(event: Event, partitions: int) -> int:

@@ -23,6 +23,8 @@ MAX_BATCH_IDS: Final = 1000
 Waited: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 #: The states of an event, by their code in `Published.states`.
 STATES: Final[tuple[EventState, ...]] = ("pending", "fired", "cancelled")
+#: In an error's details: a `PublishInOrder` was refused only because of the one that it follows.
+OUT_OF_ORDER: Final = "out_of_order"
 
 
 class Published(Answer, frozen=True, array_like=True, tag=21):
@@ -49,6 +51,21 @@ class Publish(PartitionRequest[Published], frozen=True, array_like=True, tag=20)
     batch: memoryview
     acks: Acks | None = None
     partitions: ChosenOf = 0
+
+
+class PublishInOrder(Publish, frozen=True, array_like=True, tag=800):
+    """A `Publish` that can be sent behind unanswered ones, and cannot overtake a refused one.
+
+    The client chooses a `stream`, and counts its requests for each partition in `sequence`. One that
+    `follows` is stored only if the one before came on this connection, and is stored too.
+    """
+
+    level = 8
+    feature = "publishing in order"
+
+    stream: Count = 0
+    sequence: Count = 0
+    follows: bool = False
 
 
 class Replace(PartitionRequest[Published], frozen=True, array_like=True, tag=140):

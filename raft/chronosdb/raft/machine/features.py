@@ -35,6 +35,8 @@ class FeatureLevel(IntEnum):
     V6 = 6
     #: Version 0.10.0.
     V7 = 7
+    #: Version 0.11.0.
+    V8 = 8
 
 
 #: The highest level that this version supports.

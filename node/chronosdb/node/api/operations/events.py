@@ -10,7 +10,7 @@ be the leader, and the result goes to the callback `done`.
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import cast
 
 from chronosdb.common.reuse import REPLACE, Reuse
@@ -20,6 +20,7 @@ from chronosdb.node.api.base_session import BaseSession, Done, Work
 from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
+from chronosdb.node.partition.writing.sequencing import PublishStreams, Ticket
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
 from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
 from chronosdb.wal import WalError
@@ -35,7 +36,7 @@ def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple
     return (Permission(Action.CHANGE, on_topic(session, topic)),)
 
 
-def _on_its_topic(session: object, request: m.Replace, **_: object) -> Resource:
+def _on_its_topic(session: object, request: m.Publish | m.Replace, **_: object) -> Resource:
     return on_topic(session, request.topic)
 
 
@@ -204,6 +205,26 @@ class EventOperations(BaseSession):
         """
         return self._submit((topic, partition, partitions), batch, acks, b"", done)
 
+    @operation(Action.PUBLISH, _on_its_topic, m.PublishInOrder)
+    def submit_in_order(self, request: m.PublishInOrder, *, done: Done[m.Published]) -> Work | None:
+        """Like `submit_publish`, but refuse the batch if the one that it follows is not stored."""
+        ticket = self._publish_streams.admit(request)
+
+        def answer(result: m.Published | ChronosError) -> None:
+            ticket.end(has_failed=isinstance(result, ChronosError))
+            done(result)
+
+        target = request.topic, request.partition, request.partitions
+        try:
+            return self._submit(target, request.batch, request.acks, b"", answer, ticket=ticket)
+        except (ChronosError, WalError):
+            ticket.end(has_failed=True)
+            raise
+
+    @cached_property
+    def _publish_streams(self) -> PublishStreams:
+        return PublishStreams()
+
     @operation(Action.PUBLISH, _on_its_topic, m.Replace, _also_change_its_topic)
     def submit_replace(self, request: m.Replace, *, done: Done[m.Published]) -> Work | None:
         """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
@@ -325,6 +346,7 @@ class EventOperations(BaseSession):
         done: Done[m.Published],
         *,
         reuse: Reuse = REPLACE,
+        ticket: Ticket | None = None,
     ) -> Work | None:
         """Validate a batch, and queue it in the partition; see `submit_publish` for the result.
 
@@ -339,10 +361,14 @@ class EventOperations(BaseSession):
         except Overloaded:
             if not self._broker.unopened(*target[:2]):
                 raise
-            return partial(self._open_and_submit, target, batch, acks, token, done, reuse=reuse)
+            return partial(
+                self._open_and_submit, target, batch, acks, token, done, reuse=reuse, ticket=ticket
+            )
         if token:
             self._backend.transactions.gatherings.make_way(leader, blob)
-        leader.publish(batch, partial(events.report_placement, done), acks, token, reuse)
+        leader.publish(
+            batch, partial(events.report_placement, done), acks, token, reuse, ticket=ticket
+        )
         return None
 
     async def _open_and_submit(
@@ -353,11 +379,14 @@ class EventOperations(BaseSession):
         token: bytes,
         done: Done[m.Published],
         *,
-        reuse: Reuse = REPLACE,
+        reuse: Reuse,
+        ticket: Ticket | None,
     ) -> None:
         try:
             leader = await self._partition(*target)
-            leader.publish(batch, partial(events.report_placement, done), acks, token, reuse)
+            leader.publish(
+                batch, partial(events.report_placement, done), acks, token, reuse, ticket=ticket
+            )
         except (ChronosError, WalError) as error:
             done(client_error(error))
 

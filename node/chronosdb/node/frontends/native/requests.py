@@ -80,6 +80,7 @@ class Requests:
         #: work, that must finish before the next message is handled.
         self.without_task: dict[type, Callable[[Any], Work | None]] = {
             m.Publish: self._publish,
+            m.PublishInOrder: self._publish,
             m.Replace: self._publish,
             m.Debounce: self._publish,
             m.KeepPending: self._publish,
@@ -154,7 +155,9 @@ class Requests:
         self._input.used += nbytes
         done = partial(self._published, message.request, nbytes)
         try:
-            if isinstance(message, m.Publish):
+            if type(message) is m.PublishInOrder:
+                work = self.session.submit_in_order(message, done=done)
+            elif isinstance(message, m.Publish):
                 work = self.session.submit_publish(
                     message.topic,
                     message.partition,

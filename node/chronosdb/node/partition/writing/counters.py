@@ -23,6 +23,7 @@ from chronosdb.sched import Visible
 from chronosdb.wal import Record
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
+from chronosdb.wire.messages.events import OUT_OF_ORDER
 
 #: Histogram bounds in milliseconds: fine for normal operation, coarse for outages.
 LATENESS_MS: Final = (
@@ -171,7 +172,8 @@ class Counters:
     def record_outcome(self, outcome: Placement | ChronosError) -> None:
         """Count the duplicates or the error in a publish result."""
         if isinstance(outcome, ChronosError):
-            self.refused[outcome.code] += 1
+            if OUT_OF_ORDER not in outcome.details:
+                self.refused[outcome.code] += 1
         elif outcome.duplicates is not None:
             self.duplicates += sum(outcome.duplicates)
 
