@@ -98,11 +98,12 @@ def _checker(
     schema: type[m.Message],
 ) -> _Check:
     validator = FieldValidator(schema, signature.parameters)
+    names = tuple(signature.parameters)
 
     def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Needs:
         session = args[0]
         if not session.prevalidated:
-            validator.validate(signature.bind(*args, **kwargs).arguments)
+            validator.validate(dict(zip(names, args, strict=False), **kwargs))
         needs: Needs = (Permission(action, resource(*args, **kwargs)),)
         if also is not None:
             needs += also(*args, **kwargs)

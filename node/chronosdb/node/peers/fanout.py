@@ -128,6 +128,10 @@ class Fanout:
                 drop_frames(error)
                 responses[node] = error
 
+        if len(nodes) == 1:
+            await trio.lowlevel.checkpoint()
+            await collect(nodes[0])
+            return responses
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(collect, node)

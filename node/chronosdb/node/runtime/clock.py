@@ -118,10 +118,14 @@ class Clock:
         with self._lock:
             return now_ms + self.keeper.error_ms
 
+    def awaits_votes(self) -> bool:
+        """Tell whether `wait_for_votes` would wait."""
+        self.now_ms()  # Brings the keeper up to date.
+        return self.keeper is not None and self.keeper.awaits_votes
+
     async def wait_for_votes(self) -> None:
         """Wait briefly if the system clock has just stepped, so that `cluster_ms` is right."""
-        self.now_ms()  # Brings the keeper up to date.
-        while self.keeper is not None and self.keeper.awaits_votes:
+        while self.awaits_votes():
             await trio.sleep(_VOTES_POLL_S)
             self._checked_ns()
 
