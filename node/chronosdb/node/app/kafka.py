@@ -9,6 +9,7 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.configuration.config import Config, ConfigError
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
@@ -59,10 +60,10 @@ class KafkaListener:
         self.address = split_address(str(address))
         logger.info("Kafka clients can connect to %s", address)
 
-    async def run(self, service: Service) -> None:
-        """Serve Kafka clients until cancelled."""
+    async def run(self, service: Service, agenda: Agenda) -> None:
+        """Serve Kafka clients until cancelled. `agenda` runs their timeouts."""
         if self._listeners:
-            self._server = self._server_type(service, self._config, self._env)
+            self._server = self._server_type(service, self._config, self._env, agenda)
             await self._server.run(self._tls.wrap(self._listeners))
 
     def metrics(self) -> list[Metric]:

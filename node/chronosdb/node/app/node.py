@@ -298,7 +298,7 @@ class Node:
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
             nursery.start_soon(_run_server, server, self.tls.wrap(listeners, TLS_REQUIRED), ended)
-            nursery.start_soon(self._kafka.run, self.service)
+            nursery.start_soon(self._kafka.run, self.service, opener.loop.senders)
             self._webhooks.start(nursery, self.service)
             self._report_ready(identity, mode, backend.consumers)
             # A cluster's node exits instead, so that the others take over.

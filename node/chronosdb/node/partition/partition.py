@@ -519,6 +519,13 @@ class Partition:
         counted = partial(self._published, outcome)
         self._committer.submit(ProduceProposal(effects, sequenced, counted, acks, forwarded))
 
+    def produce_single(self, event: SingleEvent, outcome: PublishOutcome) -> None:
+        """Like `produce`, for one event that has a generated id and no sequence number.
+
+        Such events share the work of their validation; see `coalescing`.
+        """
+        self.publish(event, outcome, None if self._acks >= Acks.QUORUM else Acks.QUORUM)
+
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
         """Count a publish's duplicates or its error, and pass the result on."""
         self.counters.record_outcome(placement)

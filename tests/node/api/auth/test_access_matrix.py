@@ -80,6 +80,7 @@ CALLS = {
     "unstable_offsets": ("describe group", ("t", "k")),
 }
 KEYWORDS = {
+    "submit_produce": {"done": lambda _: None},
     "debounce": {"max_wait_ms": 1},
     "end_kafka_transaction": {"commit": True},
     "produce_in_transaction": {"transactional_id": "tx"},

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, TypeAlias
 
 import numpy as np
 
@@ -18,26 +20,35 @@ from chronosdb.node.partition.writing.produce import (
     Sequenced,
     StaleProducer,
 )
+from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Verb
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_KAFKA_KEY_BYTES
 
 __all__ = [
+    "FollowUp",
     "OutOfSequence",
+    "Produced",
     "Sequenced",
     "StaleProducer",
     "cancel_elsewhere",
     "change_to_cancel",
-    "first_position",
     "produced_effects",
+    "report_position",
 ]
 
 _CONCURRENT_CANCELS: Final = 32
+
+#: What is left to await after a commit. It returns the position, or raises ChronosError.
+FollowUp: TypeAlias = Callable[[], Awaitable[int | None]]
+#: The outcome of a batch. The number is its first event's position, which is None unless all its
+#: events fired immediately and in order.
+Produced: TypeAlias = int | FollowUp | ChronosError | None
 
 
 def change_to_cancel(
@@ -56,7 +67,23 @@ def produced_effects(batch: bytes, verbs: bytes) -> Effects:
     return Effects(verbs, events)
 
 
-async def first_position(partition: Partition, offset: int, count: int) -> int | None:
+def report_position(
+    done: Callable[[Produced], None],
+    partition: Partition,
+    count: int,
+    otherwise: FollowUp | None,
+    placement: Placement | ChronosError,
+) -> None:
+    """Pass on a batch's outcome. It is `otherwise` unless all `count` records became new events."""
+    if isinstance(placement, ChronosError):
+        done(placement)
+    elif placement.offsets is None:
+        done(_first_position(partition, placement.first_offset, count))
+    else:
+        done(otherwise)
+
+
+def _first_position(partition: Partition, offset: int, count: int) -> int | FollowUp | None:
     """Return the position of the first of `count` events that fired as soon as they were stored.
 
     Return None unless they fired together and in offset order, starting with the one at `offset`.
@@ -81,7 +108,7 @@ async def first_position(partition: Partition, offset: int, count: int) -> int |
         return None
 
     position = find(partition.events.cached.fire(end - 1))
-    return await partition.events.in_thread(read) if position is None else position
+    return partial(partition.events.in_thread, read) if position is None else position
 
 
 async def cancel_elsewhere(

@@ -5,32 +5,38 @@ They have no native request, so the schemas of their arguments are defined here.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from chronosdb.node.api.access import Action, Permission
-from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.base_session import BaseSession, Work
 from chronosdb.node.api.kafka.fired_log import FiredLog, PositionRange
 from chronosdb.node.api.kafka.placing import Origin
 from chronosdb.node.api.kafka.producing import (
+    Produced,
     Sequenced,
     cancel_elsewhere,
     change_to_cancel,
-    first_position,
     produced_effects,
+    report_position,
 )
 from chronosdb.node.api.kafka.routes import Routes
 from chronosdb.node.api.kafka.time_search import TimeSearch
-from chronosdb.node.api.operation import operation
+from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_session, on_topic
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.runtime.future import Future
-from chronosdb.raft import FeatureLevel
+from chronosdb.node.partition.writing.produce import Forwarded
+from chronosdb.raft import FeatureLevel, TopicInfo
+from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.single import single_event
+
+_ONE_PUBLISH: Final = bytes([Verb.PUBLISH])
 
 
 class _Names(m.Message, frozen=True):
@@ -113,7 +119,7 @@ class PositionOperations(BaseSession):
         return await self._fired(topic, partition)
 
     @operation(Action.PUBLISH, on_topic, _Produce, change_to_cancel)
-    async def submit_produce(
+    def submit_produce(
         self,
         topic: str,
         partition: int,
@@ -124,47 +130,80 @@ class PositionOperations(BaseSession):
         *,
         has_ids: bool = True,
         created_ms: int = 0,
-    ) -> Callable[[], Awaitable[int | None]]:
+        done: Callable[[Produced], None],
+    ) -> Work | None:
         """Queue publishes and cancellations, with one `Verb` per event, on the partition's leader.
 
-        The returned function waits for the commit. Its result is the first event's position, or
-        None unless all events fired immediately and in order. See `Origin` for the last two
-        arguments.
+        `done` gets the outcome after the commit. If work is returned, the caller must await it
+        before it submits the next batch. See `Origin` for `has_ids` and `created_ms`.
         """
         self._require(m.Replace, "producing with a Kafka client")
-        effects = produced_effects(batch, verbs)
-        count = effects.batch.count
-        self.policy.charge(count)
-        leader = await self._numbered(topic, partition)
-        info = self._broker.topic(topic)
-        placer = self._backend.placer
-        origin = Origin(has_ids, created_ms, self._known_counts)
-        forwarded = await placer.forwarded(leader, info, effects, origin)
-        outcome = Future[Placement | ChronosError]()
+        is_plain = sequenced is None and not has_ids and verbs == _ONE_PUBLISH
+        events = (single_event(batch) if is_plain else None) or produced_effects(batch, verbs)
+        self.policy.charge(len(verbs))
+        info = self._topic_with(topic, partition)
+        if info.past_splits or self._broker.unopened(topic, partition):
+            effects = events if isinstance(events, Effects) else produced_effects(batch, verbs)
+            origin = Origin(has_ids, created_ms, self._known_counts)
+            return partial(self._place, (topic, partition), effects, sequenced, origin, done)
+        leader = self._broker.partition(topic, partition)
+        if isinstance(events, Effects):
+            self._produce(info, leader, events, sequenced, done)
+        else:
+            leader.produce_single(events, partial(report_position, done, leader, 1, None))
+        return None
+
+    async def _place(
+        self,
+        target: tuple[str, int],
+        effects: Effects,
+        sequenced: Sequenced | None,
+        origin: Origin,
+        done: Callable[[Produced], None],
+    ) -> None:
+        """Queue a batch whose partition must be opened first, or whose topic was split."""
+        try:
+            leader = await self._numbered(*target)
+            info = self._broker.topic(leader.id.topic)
+            forwarded = await self._backend.placer.forwarded(leader, info, effects, origin)
+            self._produce(info, leader, effects, sequenced, done, forwarded=forwarded)
+        except (ChronosError, WalError) as error:
+            done(client_error(error))
+
+    def _produce(
+        self,
+        info: TopicInfo,
+        leader: Partition,
+        effects: Effects,
+        sequenced: Sequenced | None,
+        done: Callable[[Produced], None],
+        *,
+        forwarded: Forwarded | None = None,
+    ) -> None:
+        async def finish_elsewhere() -> None:
+            if forwarded is not None:
+                await self._backend.placer.wait_for_arrival(leader, forwarded)
+            await cancel_elsewhere(self._router, leader, info.partitions, effects)
+
+        outcome = partial(report_position, done, leader, effects.batch.count, finish_elsewhere)
         produce = partial(leader.produce, effects, sequenced, forwarded)
         if forwarded is None:
-            produce(outcome.set)
+            produce(outcome)
         else:
-            self._broker.effect_gate.submit([info], produce, outcome.set)
-
-        async def stored() -> int | None:
-            if isinstance(placement := await outcome.get(), ChronosError):
-                raise placement
-            if forwarded is not None:
-                await placer.wait_for_arrival(leader, forwarded)
-            if placement.offsets is None:
-                return await first_position(leader, placement.first_offset, count)
-            await cancel_elsewhere(self._router, leader, info.partitions, effects)
-            return None
-
-        return stored
+            self._broker.effect_gate.submit([info], produce, outcome)
 
     async def _fired(self, topic: str, index: int) -> FiredLog:
         partition = await self._numbered(topic, index)
         return FiredLog(self._broker.topic(topic), partition)
 
     async def _numbered(self, topic: str, index: int) -> Partition:
-        """Return a partition that this node leads. Kafka's partition numbers are signed."""
-        if not 0 <= index < self._broker.topic(topic).partitions:
-            raise NotFound(f"topic {topic!r} has no partition {index}")
+        """Return a partition that this node leads."""
+        self._topic_with(topic, index)
         return await self._partition(topic, index)
+
+    def _topic_with(self, topic: str, index: int) -> TopicInfo:
+        """Return a topic if it has a partition. Kafka's partition numbers are signed."""
+        info = self._broker.topic(topic)
+        if not 0 <= index < info.partitions:
+            raise NotFound(f"topic {topic!r} has no partition {index}")
+        return info

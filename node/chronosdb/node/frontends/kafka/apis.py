@@ -14,7 +14,7 @@ from chronosdb.node.frontends.kafka import (
     topic_admin,
     transactions,
 )
-from chronosdb.node.frontends.kafka.call import Api, Call
+from chronosdb.node.frontends.kafka.call import Api, Call, Pipelined
 from chronosdb.node.frontends.kafka.schema import API_KEYS, ErrorCode, Request, Response
 
 
@@ -34,7 +34,7 @@ def declare_apis() -> dict[int, Api]:
         Api("list_partition_reassignments", 0, 0, metadata.list_partition_reassignments),
         # As in Kafka 4, versions 0 to 2 are listed but refused. Otherwise older releases of
         # librdkafka silently stop compressing.
-        Api("produce", 0, 11, produce.produce),
+        Api("produce", 0, 11, Pipelined(produce.produce)),
         Api("init_producer_id", 0, 4, transactions.init_producer_id),
         Api("add_partitions_to_txn", 0, 3, transactions.add_partitions_to_txn),
         Api("add_offsets_to_txn", 0, 3, transactions.add_offsets_to_txn),

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 from uuid import UUID
 
 import trio
+from msgspec import Struct
 
+from chronosdb.node.api.base_session import Work
 from chronosdb.node.api.service import Session
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.login import Login
+from chronosdb.node.frontends.kafka.responses import Slot
 from chronosdb.node.frontends.kafka.schema import Request, Response
 from chronosdb.node.runtime.environment import Environment
 
@@ -35,8 +38,7 @@ class ConnectionState:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
+class Call(Struct, frozen=True):
     """The context of one request."""
 
     login: Login
@@ -54,8 +56,16 @@ class Call:
         return self.login.session
 
 
-#: The rest of a request, which runs while later requests are handled. None sends no response.
-Deferred: TypeAlias = Callable[[], Awaitable[Response | None]]
+#: Yields whatever must be awaited before it goes on, which is usually nothing. It returns a function
+#: that takes the request's place among the responses, and fills it then or later.
+Steps: TypeAlias = Generator[Work, None, Callable[[Slot], None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Pipelined:
+    """A handler that needs no task, and lets later requests begin before it responds."""
+
+    steps: Callable[[Call, Request], Steps]
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,5 +75,5 @@ class Api:
     name: str
     min_version: int
     max_version: int
-    handler: Callable[[Call, Request], Awaitable[Response | Deferred]]
+    handler: Callable[[Call, Request], Awaitable[Response]] | Pipelined
     needs_login: bool = True

@@ -2,69 +2,91 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+import struct
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
-from typing import Final
+from typing import Final, TypeVarTuple
 
+from chronosdb.node.api.base_session import Work
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.frontends.kafka.call import Api, Call, ConnectionState, Deferred
+from chronosdb.node.frontends.kafka.call import Api, Call, ConnectionState, Pipelined
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT16, INT32, Reader
+from chronosdb.node.frontends.kafka.responses import Responses
 from chronosdb.node.frontends.kafka.schema import API_KEYS, ErrorCode, Response, Schema, schemas_of
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import ChronosError, ProtocolError
 
+_Args = TypeVarTuple("_Args")
+
 _API_VERSIONS: Final = API_KEYS["api_versions"]
+#: The API key, its version, the correlation id, and the length of the client id.
+_HEADER: Final = struct.Struct(">hh4sh")
 
 
 class Dispatcher:
     """Handles the requests of one connection."""
 
     def __init__(
-        self, apis: Mapping[int, Api], login: Login, host: str, config: Config, env: Environment
+        self,
+        apis: Mapping[int, Api],
+        login: Login,
+        responses: Responses,
+        host: str,
+        config: Config,
+        *,
+        env: Environment,
     ) -> None:
         self._apis = apis
         self._login = login
+        self._responses = responses
         self._host = host
         self._config = config
         self._env = env
         self._state = ConnectionState()
 
-    async def handle(self, frame: bytes) -> bytes | Callable[[], Awaitable[bytes]]:
-        """Return the response frame, or a function that finishes the request and returns it.
+    def handle(self, frame: bytes) -> Iterator[Work]:
+        """Handle a request, and yield whatever the caller must await before the next step.
 
         Raises:
             ChronosError: no response can report the error, so the connection must close.
         """
         login = self._login
         if login.expects_bare_token:
-            await login.authenticate(frame)
-            return b"" if login.failed else INT32.pack(0)
+            yield partial(self._respond, len(frame), self._bare_token, frame)
+            return
         reader = Reader(frame)
-        key = reader.unpack(INT16)
-        version = reader.unpack(INT16)
-        header = reader.take(4)
-        client_id = reader.take(max(0, reader.unpack(INT16))).decode(errors="replace")
+        key, version, header, id_bytes = _HEADER.unpack(reader.take(_HEADER.size))
+        client_id = reader.take(max(0, id_bytes)).decode(errors="replace")
         call = Call(login, version, client_id, self._host, self._config, self._env, self._state)
         api = self._apis.get(key)
         if login.session is None and (api is None or api.needs_login):
-            await login.without_sasl()
+            yield login.without_sasl
         schemas = schemas_of(key, version)
         if api is None or schemas is None or not api.min_version <= version <= api.max_version:
-            return await self._unsupported(call, key, header)
+            yield partial(self._respond, len(frame), self._unsupported, call, key, header)
+            return
         request, response = schemas
         if request.flexible:
             reader.skip_tagged_fields()
         decoded = request.read(reader)
         encode = partial(_frame, key, header, response)
-        try:
-            result = await api.handler(call, decoded)
-        except ChronosError as error:
-            if not response.has_error_code:
-                raise
-            result = {"error_code": code_of(error), "error_message": error.message}
-        return partial(_finish, result, encode) if callable(result) else encode(result)
+        if isinstance(api.handler, Pipelined):
+            finish = yield from api.handler.steps(call, decoded)
+            finish(self._responses.reserve(len(frame), encode))
+        else:
+            handle = partial(api.handler, call, decoded)
+            yield partial(self._respond, len(frame), _result, handle, response, encode)
+
+    async def _respond(
+        self, request_bytes: int, build: Callable[[*_Args], Awaitable[bytes]], *arguments: *_Args
+    ) -> None:
+        self._responses.add(request_bytes, await build(*arguments))
+
+    async def _bare_token(self, frame: bytes) -> bytes:
+        await self._login.authenticate(frame)
+        return b"" if self._login.failed else INT32.pack(0)
 
     async def _unsupported(self, call: Call, key: int, header: bytes) -> bytes:
         """Respond with UNSUPPORTED_VERSION to a request that ApiVersions does not list."""
@@ -72,9 +94,9 @@ class Dispatcher:
         body: Response = {"error_code": ErrorCode.unsupported_version, "error_message": message}
         version = call.version
         if key == _API_VERSIONS:  # The client reads this as version 0, and tries a listed version.
-            listed = await self._apis[key].handler(call, None)
-            assert not callable(listed)
-            body = body | listed
+            list_apis = self._apis[key].handler
+            assert not isinstance(list_apis, Pipelined)
+            body |= await list_apis(call, None)
             version = 0
         if key not in API_KEYS.values():  # Clients probe for vendor extensions.
             return INT32.pack(6) + header + INT16.pack(ErrorCode.unsupported_version)
@@ -84,9 +106,16 @@ class Dispatcher:
         return _frame(key, header, schemas[1], body)
 
 
-async def _finish(rest: Deferred, encode: Callable[[Response], bytes]) -> bytes:
-    response = await rest()
-    return b"" if response is None else encode(response)
+async def _result(
+    handle: Callable[[], Awaitable[Response]], schema: Schema, encode: Callable[[Response], bytes]
+) -> bytes:
+    try:
+        result = await handle()
+    except ChronosError as error:
+        if not schema.has_error_code:
+            raise
+        result = {"error_code": code_of(error), "error_message": error.message}
+    return encode(result)
 
 
 def _frame(key: int, header: bytes, schema: Schema, response: Response) -> bytes:

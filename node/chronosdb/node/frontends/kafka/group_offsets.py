@@ -157,6 +157,8 @@ async def _for_each(
     handle: Callable[[T], Awaitable[Response]], topics: Sequence[T]
 ) -> list[Response]:
     """Handle several topics at a time, so that their fsyncs overlap. Results keep their order."""
+    if len(topics) == 1:
+        return [await handle(topics[0])]
     results: list[Response] = [{} for _ in topics]
     remaining = enumerate(topics)
 

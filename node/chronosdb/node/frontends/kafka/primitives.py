@@ -16,6 +16,8 @@ MAX_ITEMS: Final = 65_536
 
 def uvarint(value: int) -> bytes:
     """Encode a non-negative integer in groups of seven bits, lowest first."""
+    if value <= 0x7F:
+        return value.to_bytes()
     encoded = bytearray()
     while value > 0x7F:
         encoded.append(value & 0x7F | 0x80)
@@ -53,11 +55,20 @@ class Reader:
 
     def unpack(self, layout: struct.Struct) -> Any:
         """Read one fixed-width value."""
-        return layout.unpack(self.take(layout.size))[0]
+        at = self._at
+        self._at = at + layout.size
+        try:
+            return layout.unpack_from(self._data, at)[0]
+        except struct.error:
+            raise ProtocolError("the message is truncated") from None
 
     def uvarint(self) -> int:
         """Read an unsigned variable-length integer."""
-        value, self._at = read_uvarint(self._data, self._at)
+        at = self._at
+        if at < len(self._data) and (value := self._data[at]) < 0x80:
+            self._at = at + 1
+        else:
+            value, self._at = read_uvarint(self._data, at)
         return value
 
     def items(self, count: int) -> range:
@@ -69,6 +80,8 @@ class Reader:
 
     def skip_tagged_fields(self) -> None:
         """Skip the optional fields at the end of a structure."""
-        for _ in self.items(self.uvarint()):
+        if not (count := self.uvarint()):
+            return
+        for _ in self.items(count):
             self.uvarint()
             self.take(self.uvarint())

@@ -32,7 +32,7 @@ from chronosdb.node.frontends.kafka.record_format import (
 )
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.wal.crc import crc32c
-from chronosdb.wire.batch import NOW, RELATIVE, encode_columns
+from chronosdb.wire.batch import NOW, RELATIVE, Row, encode_columns
 from chronosdb.wire.effects import Verb
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
@@ -44,6 +44,7 @@ from chronosdb.wire.limits import (
     MAX_PAYLOAD_BYTES,
     MAX_TIME_MS,
 )
+from chronosdb.wire.single import encode_single
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import parse_time_ms
 
@@ -204,6 +205,9 @@ class RecordDecoder:
         """Return the decoded records as an encoded event batch, or raise KafkaError."""
         _check_size("key", max(map(len, self._keys)), MAX_KAFKA_KEY_BYTES)
         _check_size("value", max(map(len, self._values)), MAX_PAYLOAD_BYTES)
+        if len(self._ids) == 1:
+            parts = self._keys[0], self._metas[0], self._values[0]
+            return encode_single(Row(self._ids[0], self._dues[0], *parts, self._flags[0]))
         return encode_columns(
             ids=self._ids,
             dues=self._dues,

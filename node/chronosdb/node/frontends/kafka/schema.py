@@ -15,7 +15,6 @@ import struct
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
-from itertools import chain
 from types import NoneType, SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeAlias, get_args, get_origin
 from uuid import UUID
@@ -50,20 +49,25 @@ class Schema:
     def __init__(self, entity: Any) -> None:
         #: Whether this version has compact lengths and tagged fields.
         self.flexible: bool = entity.__flexible__
-        self._fields: list[tuple[str, _Codec, list[bytes]]] = []
+        self._fields: list[tuple[str, Callable[[Any], list[bytes]], list[bytes]]] = []
+        self._readers: list[tuple[str, Callable[[Reader], Any]]] = []
         for field in dataclasses.fields(entity):
             if "tag" not in field.metadata:
                 codec = _codec(field.type, field.metadata.get("kafka_type"), self.flexible)
                 default = codec.zero if field.default is dataclasses.MISSING else field.default
-                self._fields.append((field.name, codec, codec.write(default)))
+                self._fields.append((field.name, codec.write, codec.write(default)))
+                self._readers.append((field.name, codec.read))
         self.has_error_code = any(name == "error_code" for name, _, _ in self._fields)
 
     def read(self, reader: Reader) -> Request:
         """Decode one message, or raise ProtocolError."""
-        values = {name: codec.read(reader) for name, codec, _ in self._fields}
+        message = SimpleNamespace()
+        values = vars(message)
+        for name, read in self._readers:
+            values[name] = read(reader)
         if self.flexible:
             reader.skip_tagged_fields()
-        return SimpleNamespace(**values)
+        return message
 
     def write(self, values: Response) -> bytes:
         """Encode one message."""
@@ -72,8 +76,8 @@ class Schema:
     def pieces(self, values: Response) -> list[bytes]:
         """Encode one message as pieces to concatenate."""
         parts: list[bytes] = []
-        for name, codec, default in self._fields:
-            parts += codec.write(values[name]) if name in values else default
+        for name, write, default in self._fields:
+            parts += write(values[name]) if name in values else default
         if self.flexible:
             parts.append(b"\0")
         return parts
@@ -129,7 +133,10 @@ def _array(item: _Codec, length: _Codec, nullable: bool) -> _Codec:
     def write(values: Any) -> list[bytes]:
         if values is None:
             return length.write(-1)
-        return [*length.write(len(values)), *chain.from_iterable(map(item.write, values))]
+        pieces = length.write(len(values))
+        for value in values:
+            pieces += item.write(value)
+        return pieces
 
     return _Codec(read, write, ())
 

@@ -10,6 +10,7 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.apis import declare_apis
 from chronosdb.node.frontends.kafka.connection import Connection
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.node.runtime.streams import Stream
 
@@ -19,10 +20,11 @@ logger = logging.getLogger(__name__)
 class KafkaServer:
     """Accepts and serves Kafka connections."""
 
-    def __init__(self, service: Service, config: Config, env: Environment) -> None:
+    def __init__(self, service: Service, config: Config, env: Environment, agenda: Agenda) -> None:
         self._service = service
         self._config = config
         self._env = env
+        self._agenda = agenda
         self._apis = declare_apis()
         self.connections = 0
 
@@ -39,7 +41,9 @@ class KafkaServer:
             return
         self.connections += 1
         try:
-            await Connection(stream, self._service, self._apis, self._config, self._env).run()
+            await Connection(
+                stream, self._service, self._apis, self._config, self._env, agenda=self._agenda
+            ).run()
         except Exception:
             # A bug that affects one connection must not stop the node.
             logger.exception("closing a Kafka connection after an unexpected error")
