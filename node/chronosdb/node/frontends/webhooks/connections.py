@@ -6,12 +6,12 @@ import logging
 from collections import deque
 from typing import Final
 
-import h11
 import trio
 
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.webhooks.dialer import PROXY_LOGIN_REQUIRED, Dialer, proxy_refusal
 from chronosdb.node.frontends.webhooks.link import Link, NoResponse, NotSent, Response
+from chronosdb.node.frontends.webhooks.messages import encode_request
 from chronosdb.node.frontends.webhooks.request import Headers
 
 logger = logging.getLogger(__name__)
@@ -57,8 +57,8 @@ class Connections:
             path = f"{origin}{path}"
             headers = [*headers, *self._dialer.proxy_headers]
         framing = (b"host", origin.authority.encode()), (b"content-length", b"%d" % len(body))
-        request = h11.Request(method=method, target=path, headers=[*framing, *headers])
-        response = await self._send(origin, request, body, deadline_s)
+        request = encode_request(method, path.encode(), [*framing, *headers], body)
+        response = await self._send(origin, request, deadline_s)
         if is_forwarded and response.status == PROXY_LOGIN_REQUIRED:
             raise NotSent(f"the proxy refused the request: {proxy_refusal(response.status)}")
         return response
@@ -68,13 +68,11 @@ class Connections:
         while self._idle and trio.current_time() - self._idle[0].idle_since_s >= idle_s:
             await self._idle.popleft().aclose()
 
-    async def _send(
-        self, origin: Origin, request: h11.Request, body: bytes, deadline_s: float
-    ) -> Response:
+    async def _send(self, origin: Origin, request: bytes, deadline_s: float) -> Response:
         if (link := await self._reuse(origin)) is not None:
             # The endpoint may be closing the connection just now, silently or with 408.
             try:
-                response = await self._exchange(origin, link, request, body, deadline_s)
+                response = await self._exchange(origin, link, request, deadline_s)
             except NoResponse as error:
                 if str(error) == "malformed response":
                     self._distrust()
@@ -84,7 +82,7 @@ class Connections:
                 if response.status != _REQUEST_TIMEOUT:
                     return response
         link = await self._dialer.open(origin, deadline_s, self._resolving)
-        return await self._exchange(origin, link, request, body, deadline_s)
+        return await self._exchange(origin, link, request, deadline_s)
 
     async def _reuse(self, origin: Origin) -> Link | None:
         """Return an idle connection on which nothing has arrived, and close those that cannot serve."""
@@ -110,10 +108,10 @@ class Connections:
         return None
 
     async def _exchange(
-        self, origin: Origin, link: Link, request: h11.Request, body: bytes, deadline_s: float
+        self, origin: Origin, link: Link, request: bytes, deadline_s: float
     ) -> Response:
         try:
-            return await link.exchange(request, body, deadline_s)
+            return await link.exchange(request, deadline_s)
         finally:
             if link.has_surplus and origin == self._origin:
                 self._distrust()
