@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.frontends.http import server
+from chronosdb.node.frontends.http import probes, server
 from tests.process.harness import http_get
 
 UPGRADE = b"GET /health HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: %s\r\n\r\n"
@@ -30,7 +30,7 @@ async def test_a_malformed_request_closes_only_its_connection(
     request_bytes: bytes,
 ) -> None:
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
         address = url.removeprefix("http://")
         host, port = address.split(":")
         async with await trio.open_tcp_stream(host, int(port)) as stream:
@@ -45,7 +45,7 @@ async def test_a_malformed_request_closes_only_its_connection(
 @pytest.mark.parametrize("settings", [b"", b"A", b"AAAA"])
 async def test_an_upgrade_to_http2_is_declined(settings):
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
         async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
             await stream.send_all(UPGRADE % settings)
             assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
@@ -55,7 +55,7 @@ async def test_an_upgrade_to_http2_is_declined(settings):
 @pytest.mark.soak
 async def test_a_long_http2_connection_gets_every_response():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
         client = h2.connection.H2Connection()
         client.initiate_connection()
         headers = {":method": "GET", ":scheme": "http", ":authority": "a", ":path": "/health"}
@@ -73,7 +73,7 @@ async def test_a_long_http2_connection_gets_every_response():
 
 async def test_a_websocket_handshake_is_refused():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
         async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
             await stream.send_all(
                 b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
@@ -83,14 +83,14 @@ async def test_a_websocket_handshake_is_refused():
         nursery.cancel_scope.cancel()
 
 
-class LargePage(server.Endpoints):
+class LargePage(probes.Endpoints):
     """A page that does not fit into the socket buffers."""
 
     def __init__(self):
         self.sent = trio.Event()
 
     async def respond(self, _path, _credentials):
-        return 200, server.TEXT, bytes(32 * 1024 * 1024)
+        return 200, probes.TEXT, bytes(32 * 1024 * 1024)
 
     async def _respond(self, scope, receive, send):
         try:
@@ -119,7 +119,7 @@ async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypat
 
 async def test_an_idle_connection_is_closed_after_the_configured_time():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0", None, 200)
+        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0", None, 200)
         async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
             began_s = trio.current_time()
             await stream.send_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -141,7 +141,7 @@ async def test_a_connection_that_the_client_closed_is_released_at_once(request_b
     """Otherwise clients without a pool would use up the file descriptors."""
     async with trio.open_nursery() as nursery:
         [url] = await nursery.start(
-            server.serve, server.NodeEndpoints(), "127.0.0.1:0", None, 600_000
+            server.serve, probes.NodeEndpoints(), "127.0.0.1:0", None, 600_000
         )
         async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
             await stream.send_all(request_bytes)

@@ -11,6 +11,7 @@ import trio
 
 from chronosdb.common.tls import client_context
 from chronosdb.node.configuration.config import Config
+from chronosdb.node.frontends.http import probes
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
@@ -157,7 +158,7 @@ async def test_an_http_request_has_its_own_connections_certificate(pki, nursery)
 
     async def app(scope, receive, send) -> None:
         if scope["type"] == "lifespan":
-            await http._lifespan(receive, send)
+            await probes._lifespan(receive, send)
         else:
             seen.append((scope["scheme"], scope["state"]["certificate_name"]))
             await send({"type": "http.response.start", "status": 204})

@@ -52,6 +52,7 @@ from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.lazy import LazyApplication
+from chronosdb.node.frontends.http.probes import NodeEndpoints
 from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions, Turns
 from chronosdb.node.frontends.native.relay import ConnectionRelay
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
@@ -150,7 +151,7 @@ class Node:
         self._stop = trio.Event()
         self.output = Budget(config.output_budget_bytes, "output_budget")
         self._input = Budget(config.input_budget_bytes, "input_budget")
-        self._health = http.NodeEndpoints()
+        self._health = NodeEndpoints()
         #: The HTTP API and the dashboard, without the checks that `site` adds.
         self.application = LazyApplication(
             lambda: self.service if self._serving else None, self._env

@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http import forwarded
-from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
+from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
 from chronosdb.node.health.report import known_problem_metric
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page

@@ -20,7 +20,7 @@ from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.frontends.http import server
 from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send
 from chronosdb.node.frontends.http.guard import Guard
-from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
+from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
