@@ -73,7 +73,7 @@ def _check_counts(http: str, count: int) -> None:
 
 def _first_screen(http: str) -> Figures:
     """Let each viewer fetch everything that a browser with an empty cache does, three times."""
-    paths = [*(route.path for route in dashboard.routes()), "/api/v1/whoami", TIMELINE, HISTORY]
+    paths = [*dashboard.routes(), "/api/v1/whoami", TIMELINE, HISTORY]
     rounds = _view(http, paths, [now_ms() + n * POLL_MS for n in range(3)])
     return {"first screen ms": median(ms for one in rounds for ms in one)}
 

@@ -24,12 +24,15 @@ from tests.tidy.repository import read
 BOTH_IP_VERSIONS = """
 import trio
 from chronosdb.node.runtime.environment import TcpNetwork
-from chronosdb.node.frontends.http import probes, server as http
+from chronosdb.node.frontends.http import probes, server
+from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.clock import system_clock
 
 async def main():
     listeners = await TcpNetwork().listen("::", 9000)
     async with trio.open_nursery() as nursery:
-        await nursery.start(http.serve, probes.NodeEndpoints(), "[::]:8080")
+        http = server.Server(probes.NodeEndpoints(), None, 5000, Budget(), system_clock())
+        await nursery.start(http.listen, "[::]:8080")
         for host in ("127.0.0.1", "::1"):
             for port in (9000, 8080):
                 await (await trio.open_tcp_stream(host, port)).aclose()

@@ -1,13 +1,13 @@
-"""An HTTP client for in-process nodes, which calls their ASGI application in virtual time."""
+"""An HTTP client for in-process nodes, which connects to them in memory and in virtual time."""
 
 from contextlib import asynccontextmanager
-from functools import partial, partialmethod
+from functools import partialmethod
 from itertools import cycle
 
 import httpx
 import pytest
 
-from chronosdb.node.frontends.http.asgi import run_draining
+from tests.support.http_transport import MemoryTransport
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 
@@ -20,7 +20,7 @@ class Api:
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
 
     async def send(self, method, path, **options):
-        transport = httpx.ASGITransport(partial(run_draining, next(self._machines).node.site))
+        transport = MemoryTransport(next(self._machines).node.http)
         async with httpx.AsyncClient(
             transport=transport, base_url="http://localhost/api/v1", headers=self._headers
         ) as client:

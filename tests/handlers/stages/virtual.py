@@ -25,6 +25,7 @@ from tests.simulation.network import Network
 from tests.simulation.run import only_of_disk
 from tests.simulation.trace import Trace
 from tests.support.http_api import Api
+from tests.support.http_transport import MemoryTransport
 from tests.support.searching import searchable
 from tests.support.webhooks import ADDRESS, ALLOW
 
@@ -188,9 +189,7 @@ class VirtualMachine:
         node = self.nodes[0]
 
         async def get():
-            async with httpx.AsyncClient(
-                transport=httpx.ASGITransport(node.node._health)
-            ) as client:
+            async with httpx.AsyncClient(transport=MemoryTransport(node.node.http)) as client:
                 return await client.get("http://localhost/metrics")
 
         with trio.move_on_after(2), suppress(OSError, httpx.HTTPStatusError):

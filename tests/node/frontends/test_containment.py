@@ -8,12 +8,12 @@ import pytest
 import trio
 
 from chronosdb.node.broker import topic_rules
-from chronosdb.node.frontends.http.sending import within_budget
 from chronosdb.node.groups import tally
 from chronosdb.node.partition.runs import decode_runs
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded
+from tests.support.http_transport import connected, server_of
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.kafka import RawKafka, kafka_broker
 from tests.support.raw_client import event
@@ -114,18 +114,16 @@ async def test_an_unread_http_response_is_abandoned_for_one_that_waits(autojump_
     budget = Budget(16 * MIB)
     nursery.start_soon(budget.run)
 
-    async def page(_scope, _receive, send):
-        await send({"type": "http.response.body", "body": bytes(13 * MIB)})
+    async def page(exchange):
+        await exchange.respond(200, {}, bytes(13 * MIB))
 
-    async def stall(_message):
-        await trio.sleep_forever()
-
-    nursery.start_soon(within_budget(page, budget, 30), {}, None, stall)
-    await trio.sleep(0.1)
-    assert budget.used == 13 * MIB
-    with await budget.turn():
-        assert budget.used == 0
-        assert trio.current_time() < 3
+    async with connected(server_of(page, output=budget)) as stream:
+        await stream.send_all(b"GET / HTTP/1.0\r\n\r\n")
+        await trio.sleep(0.1)
+        assert budget.used // MIB == 13
+        with await budget.turn():
+            assert budget.used == 0
+            assert trio.current_time() < 3
 
 
 async def test_unfinished_requests_delay_only_large_ones_until_they_are_dropped(clock):

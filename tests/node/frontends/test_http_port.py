@@ -9,8 +9,9 @@ import trio
 import trio.testing
 
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.frontends.http import probes, server
+from chronosdb.node.frontends.http import exchange, probes
 from tests.process.harness import http_get
+from tests.support.http_transport import server_of
 
 UPGRADE = b"GET /health HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nHTTP2-Settings: %s\r\n\r\n"
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -30,8 +31,7 @@ async def test_a_malformed_request_closes_only_its_connection(
     request_bytes: bytes,
 ) -> None:
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
-        address = url.removeprefix("http://")
+        address = await nursery.start(server_of(probes.NodeEndpoints()).listen, "127.0.0.1:0")
         host, port = address.split(":")
         async with await trio.open_tcp_stream(host, int(port)) as stream:
             await stream.send_all(request_bytes)
@@ -45,8 +45,10 @@ async def test_a_malformed_request_closes_only_its_connection(
 @pytest.mark.parametrize("settings", [b"", b"A", b"AAAA"])
 async def test_an_upgrade_to_http2_is_declined(settings):
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        address = await nursery.start(server_of(probes.NodeEndpoints()).listen, "127.0.0.1:0")
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             await stream.send_all(UPGRADE % settings)
             assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
         nursery.cancel_scope.cancel()
@@ -55,11 +57,13 @@ async def test_an_upgrade_to_http2_is_declined(settings):
 @pytest.mark.soak
 async def test_a_long_http2_connection_gets_every_response():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
+        address = await nursery.start(server_of(probes.NodeEndpoints()).listen, "127.0.0.1:0")
         client = h2.connection.H2Connection()
         client.initiate_connection()
         headers = {":method": "GET", ":scheme": "http", ":authority": "a", ":path": "/health"}
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             for _ in range(1010):
                 number = client.get_next_available_stream_id()
                 events = []
@@ -73,8 +77,10 @@ async def test_a_long_http2_connection_gets_every_response():
 
 async def test_a_websocket_handshake_is_refused():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0")
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        address = await nursery.start(server_of(probes.NodeEndpoints()).listen, "127.0.0.1:0")
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             await stream.send_all(
                 b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
                 b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
@@ -92,20 +98,22 @@ class LargePage(probes.Endpoints):
     async def respond(self, _path, _credentials):
         return 200, probes.TEXT, bytes(32 * 1024 * 1024)
 
-    async def _respond(self, scope, receive, send):
+    async def _serve(self, *request):
         try:
-            await super()._respond(scope, receive, send)
+            await super()._serve(*request)
         finally:
             self.sent.set()
 
 
 @pytest.mark.parametrize("ended_by", ["shutdown", "timeout"])
 async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypatch):
-    monkeypatch.setattr(server, "_SEND_TIMEOUT_S", 0.2 if ended_by == "timeout" else 600)
+    monkeypatch.setattr(exchange, "SEND_TIMEOUT_S", 0.2 if ended_by == "timeout" else 600)
     page = LargePage()
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, page, "127.0.0.1:0")
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        address = await nursery.start(server_of(page).listen, "127.0.0.1:0")
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             await stream.send_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
             while (data := await stream.receive_some(1024)) and b"\0" not in data:
                 pass
@@ -119,8 +127,12 @@ async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypat
 
 async def test_an_idle_connection_is_closed_after_the_configured_time():
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(server.serve, probes.NodeEndpoints(), "127.0.0.1:0", None, 200)
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        address = await nursery.start(
+            server_of(probes.NodeEndpoints(), None, 200).listen, "127.0.0.1:0"
+        )
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             began_s = trio.current_time()
             await stream.send_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
             with trio.fail_after(4):
@@ -140,10 +152,12 @@ def test_idle_connections_outlast_those_of_common_pools_and_load_balancers():
 async def test_a_connection_that_the_client_closed_is_released_at_once(request_bytes, responses):
     """Otherwise clients without a pool would use up the file descriptors."""
     async with trio.open_nursery() as nursery:
-        [url] = await nursery.start(
-            server.serve, probes.NodeEndpoints(), "127.0.0.1:0", None, 600_000
+        address = await nursery.start(
+            server_of(probes.NodeEndpoints(), None, 600_000).listen, "127.0.0.1:0"
         )
-        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+        async with await trio.open_tcp_stream(
+            "127.0.0.1", int(address.rpartition(":")[2])
+        ) as stream:
             await stream.send_all(request_bytes)
             for _ in range(responses):
                 await stream.receive_some()

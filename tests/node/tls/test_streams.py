@@ -11,11 +11,10 @@ import trio
 
 from chronosdb.common.tls import client_context
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.frontends.http import probes
-from chronosdb.node.frontends.http import server as http
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
 from chronosdb.node.tls.node_tls import NodeTls
+from tests.support.http_transport import server_of
 
 
 def node_tls(pki, **settings) -> NodeTls:
@@ -156,18 +155,14 @@ async def test_a_peer_without_tls_is_refused(pki, nursery) -> None:
 async def test_an_http_request_has_its_own_connections_certificate(pki, nursery) -> None:
     seen = []
 
-    async def app(scope, receive, send) -> None:
-        if scope["type"] == "lifespan":
-            await probes._lifespan(receive, send)
-        else:
-            seen.append((scope["scheme"], scope["state"]["certificate_name"]))
-            await send({"type": "http.response.start", "status": 204})
-            await send({"type": "http.response.body"})
+    async def app(exchange) -> None:
+        seen.append((exchange.remote.scheme, exchange.remote.certificate_name))
+        await exchange.respond(204, {})
 
     acceptor = node_tls(pki, tls_allow_plaintext=True).acceptor
-    [url] = await nursery.start(http.serve, app, "127.0.0.1:0", acceptor)
+    address = await nursery.start(server_of(app, acceptor).listen, "127.0.0.1:0")
     for context in (pki.client("ann"), client_context(pki.ca), None):
-        async with await trio.open_tcp_stream(*split_address(url.removeprefix("http://"))) as tcp:
+        async with await trio.open_tcp_stream(*split_address(address)) as tcp:
             stream = trio.SSLStream(tcp, context, server_hostname="127.0.0.1") if context else tcp
             await stream.send_all(b"GET / HTTP/1.1\r\nHost: node\r\n\r\n")
             assert (await read(stream, 12)).startswith(b"HTTP/1.1 204")

@@ -107,6 +107,21 @@ UNUSUAL = {
     "bad chunk size": Case(post(CHUNKED, body=b"x\r\n"), [400], False),
     "long chunk": Case(post(CHUNKED, body=b"1\r\n{}\r\n0\r\n\r\n"), [400], False),
 }
+#: Bodies whose end a proxy could see elsewhere. The request that follows must not be served.
+AMBIGUOUS = {
+    f"{name} in {method}": Case(
+        post(*headers, body=chunks(), method=method.encode()) + head(HOST), [400], False
+    )
+    for method in ("POST", "post")
+    for name, headers in {
+        "length and chunks": (LENGTH, CHUNKED),
+        "chunks and length": (CHUNKED, LENGTH),
+        "chunks twice": (CHUNKED, CHUNKED),
+        "a coding before chunks": (b"Transfer-Encoding: gzip, chunked",),
+        "a coding after chunks": (CHUNKED + b", gzip",),
+        "an empty coding": (b"Transfer-Encoding:", LENGTH),
+    }.items()
+}
 LARGE = {
     "long head": Case(head(HOST, b"Long: " + b"x" * 60_000), [200]),
     "endless head": Case(head(HOST)[:-2] + b"Long: " + b"x" * 65_536, [431], False),
@@ -134,9 +149,7 @@ def generated(random):
         pick(HOST, b"host:LOCALHOST:80", b"Host: [::1]", b"Host: example", b"Host:", b"Host: a,b"),
         pick(JSON, JSON + b"; charset=utf-8", JSON.upper(), b"Content-Type:", b"Accept: */*"),
         *pick((), H2C, [b"Origin: https://localhost"], [b"Origin: a"], [b"Upgrade: TLS/1.2"]),
-        *pick(
-            (), [b"Connection: close"], [b"Expect: 100-continue"], [b"Expect: x"], [b"A:", b" b"]
-        ),
+        *pick((), [b"Connection: close"], [b"Expect: 100-continue"], [b"Expect: x"], [b"A:\r\n b"]),
     ]
     random.shuffle(headers)
     path = pick(EVENTS, *(EVENTS + end for end in (b"/", b"/b%2F/c", b"/%ff", b"#a", b"|{")))

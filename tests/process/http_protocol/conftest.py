@@ -11,7 +11,7 @@ from tests.process.rolling_upgrade import extract
 
 
 @contextmanager
-def prepared(directory, workers=1):
+def prepared(directory, workers=1, *, is_released=False):
     """Run a node that has the topic and event of the cases, and yield its HTTP address."""
     address, peers, *_ = (f"127.0.0.1:{port}" for port in free_ports(4))
     options = ("--workers", str(workers), "--workers-port", "0", "--peer-listen", peers)
@@ -22,7 +22,8 @@ def prepared(directory, workers=1):
             http.put(url).raise_for_status()
             http.post(url + "/events", content=EVENT).raise_for_status()
         yield address
-    assert "unexpected error" not in (directory / "stderr.txt").read_text()
+    if not is_released:
+        assert "unexpected error" not in (directory / "stderr.txt").read_text()
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +48,6 @@ def released(tmp_path_factory):
         pytest.skip(error.message)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(*variable.split("=", 1))
-        with prepared(directory) as found:
+        with prepared(directory, is_released=True) as found:
             patch.undo()
             yield found

@@ -32,9 +32,9 @@ def comparable(outcome):
     return outcome
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", CASES | cases.AMBIGUOUS)
 async def test_a_request_gets_its_statuses(port, name):
-    case = CASES[name]
+    case = (CASES | cases.AMBIGUOUS)[name]
     replies, stays_open = await converse(port, *case[:2])
     assert [reply.status for reply in replies] == case.statuses
     assert stays_open == case.stays_open

@@ -33,7 +33,8 @@ listen api
     timeout server 30s
     bind 127.0.0.1:%d
     http-reuse always
-    option httpchk GET /ready
+    option httpchk
+    http-check send meth GET uri /ready hdr host localhost
     server node %s check %s
 """
 EVENT = cases.EVENT.decode()
@@ -123,7 +124,7 @@ async def through_haproxy(settings, directory, address):
         partial(through_nginx, "proxy_http_version 1.0;"),
         partial(through_nginx, "proxy_http_version 1.1; proxy_request_buffering off;"),
         partial(through_haproxy, ""),
-        partial(through_haproxy, "proto h2"),
+        partial(through_haproxy, "proto h2 check-proto h2"),
     ],
     ids=["nginx 1.0", "nginx 1.1", "haproxy 1.1", "haproxy 2"],
 )

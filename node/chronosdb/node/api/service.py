@@ -18,6 +18,7 @@ partition count that the caller routed with: a mismatch raises `NotFound`, and 0
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 import trio
@@ -108,12 +109,17 @@ class Service:
         return [] if self._authenticator is None else [self._authenticator.refusals.metric()]
 
     async def login(
-        self, credentials: Credentials, sink: Sink | None = None, *, prevalidated: bool = False
+        self,
+        credentials: Credentials,
+        sink: Sink | None = None,
+        *,
+        prevalidated: bool = False,
+        on_revoked: Callable[[str], None] | None = None,
     ) -> Session:
         """Authenticate a client and open its session, which the caller must close.
 
-        If the credentials expire or access is revoked, the session closes itself and sends
-        `Closing` to the sink. See `session` for the other arguments.
+        If the credentials expire or access is revoked, the session closes itself. The reason goes
+        to `on_revoked`, and as `Closing` to the sink. See `session` for the other arguments.
 
         Raises:
             AuthError: the credentials are missing, wrong or expired.
@@ -127,6 +133,8 @@ class Service:
         def revoked(reason: str) -> None:
             if sink is not None:
                 sink.send(m.Closing(reason))
+            if on_revoked is not None:
+                on_revoked(reason)
             session.close()
 
         policy.on_revoked = revoked

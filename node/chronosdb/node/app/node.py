@@ -49,6 +49,7 @@ from chronosdb.node.events.stories import Stories
 from chronosdb.node.events.superseding import Superseder
 from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.frontends.http import server as http
+from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.lazy import LazyApplication
@@ -152,13 +153,19 @@ class Node:
         self.output = Budget(config.output_budget_bytes, "output_budget")
         self._input = Budget(config.input_budget_bytes, "input_budget")
         self._health = NodeEndpoints()
-        #: The HTTP API and the dashboard, without the checks that `site` adds.
+        #: The HTTP API and the dashboard, without the checks of a `Guard`.
         self.application = LazyApplication(
             lambda: self.service if self._serving else None, self._env
         )
-        #: The ASGI application of the HTTP API and the dashboard.
-        self.site = self._health.site = Guard(self.application, config, self.tls.covers)
-        self._http_app = with_forwarded_client(self._health, supervisor_secret)
+        self.requests = RequestCounts()
+        self._health.site = Guard(self.application, config, self.tls.covers, self.requests)
+        self.http = http.Server(
+            with_forwarded_client(self._health, supervisor_secret),
+            self.tls.acceptor,
+            config.http_idle_timeout_ms,
+            self.output,
+            env.clock,
+        )
         self._http_address: str | None = None
         self._admin_token: str | None = None
         #: Further sources of problems for the status. Add them before `run`.
@@ -213,15 +220,9 @@ class Node:
                     self.tls.start_reloading(nursery)
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
-                            urls = await nursery.start(
-                                partial(http.serve, output=self.output),
-                                self._http_app,
-                                str(config.http),
-                                self.tls.acceptor,
-                                config.http_idle_timeout_ms,
-                            )
-                        self._http_address = urls[0].removeprefix("http://")
-                        self._webhooks.bound.append(self._http_address)
+                            bound = await nursery.start(self.http.listen, str(config.http))
+                        self._http_address = bound
+                        self._webhooks.bound.append(bound)
                         logger.info("health and metrics are at %s", self._http_address)
                     mode: NodeMode
                     if bootstrap_record is None:
@@ -422,6 +423,7 @@ class Node:
                 *self._webhooks.metrics(),
                 waiting_metric(self._env.disk_watch),
                 *self._kafka.metrics(),
+                self.requests.metric(),
                 *budget_metrics(self._input, self.output),
                 *(self.service.metrics() if self.service else ()),
                 *([self.relay.metric()] if self.relay else ()),

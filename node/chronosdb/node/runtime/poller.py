@@ -81,16 +81,21 @@ class Poller:
         self._epoll.register(fd, _READABLE | (_EDGE_TRIGGERED if edge_triggered else 0))
         self._watches[fd] = _Watch(on_readable)
 
+    def start(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> _Watch:
+        """Begin what `watch` does, without waiting. Nobody sees an exception of `on_readable`."""
+        assert self._watches.get(fd) is None, "only one task may read from a socket"
+        if fd not in self._watches:
+            self._epoll.register(fd, _READABLE)
+        self._watches[fd] = watch = _Watch(on_readable, defer)
+        return watch
+
     async def watch(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         """Call `on_readable` in each turn in which `fd` is readable, until it returns False.
 
         An exception from the callback is raised here. When the callback is done, `defer` decides
         when this task resumes. `forget` must be called before the descriptor is closed.
         """
-        assert self._watches.get(fd) is None, "only one task may read from a socket"
-        if fd not in self._watches:
-            self._epoll.register(fd, _READABLE)
-        self._watches[fd] = watch = _Watch(on_readable, defer)
+        watch = self.start(fd, on_readable, defer)
         try:
             await watch.ended.wait()
         finally:

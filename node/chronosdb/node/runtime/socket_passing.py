@@ -12,6 +12,8 @@ from typing import Final
 import trio
 from typing_extensions import override
 
+from chronosdb.node.runtime.streams import TcpStream
+
 logger = logging.getLogger(__name__)
 
 #: macOS can drop a socket whose sender closes it before the receiver has taken it.
@@ -19,10 +21,11 @@ _IS_RELIABLE: Final = sys.platform != "darwin"
 _DESCRIPTOR_BYTES: Final = array.array("i").itemsize
 
 
-async def peek(connection: trio.SocketStream, size: int, timeout_s: float) -> bytes:
+async def peek(connection: TcpStream, size: int, timeout_s: float) -> bytes:
     """Return up to `size` bytes that a client has sent, and leave them to be read; b"" if none."""
     with trio.move_on_after(timeout_s), suppress(OSError):
-        return await connection.socket.recv(size, socket.MSG_PEEK)
+        await trio.lowlevel.wait_readable(connection.raw_socket)
+        return connection.raw_socket.recv(size, socket.MSG_PEEK)
     return b""
 
 
@@ -33,12 +36,12 @@ class ConnectionSender:
         self._near, self.far_end = socket.socketpair()
         self._near.setblocking(False)
 
-    def send(self, connection: trio.SocketStream) -> bool:
+    def send(self, connection: TcpStream) -> bool:
         """Pass a connection on without waiting. Return False if the receiver cannot take it."""
         if not _IS_RELIABLE:
             return False
         try:
-            socket.send_fds(self._near, [b"c"], [connection.socket.fileno()])
+            socket.send_fds(self._near, [b"c"], [connection.raw_socket.fileno()])
         except OSError:
             return False
         return True
@@ -49,21 +52,21 @@ class ConnectionSender:
         self.far_end.close()
 
 
-class ConnectionReceiver(trio.abc.Listener[trio.SocketStream]):
+class ConnectionReceiver(trio.abc.Listener[TcpStream]):
     """A listener for the connections that a `ConnectionSender` passes on."""
 
     def __init__(self, descriptor: int) -> None:
         self._channel = trio.socket.socket(fileno=descriptor)
 
     @override
-    async def accept(self) -> trio.SocketStream:
+    async def accept(self) -> TcpStream:
         while True:
             data, extras, _, _ = await self._channel.recvmsg(1, socket.CMSG_LEN(_DESCRIPTOR_BYTES))
             if not data:  # The sender has ended, and this process ends with it.
                 await trio.sleep_forever()
             if extras and extras[0][2]:
                 [descriptor] = array.array("i", extras[0][2])
-                return trio.SocketStream(trio.socket.socket(fileno=descriptor))
+                return TcpStream(socket.socket(fileno=descriptor))
             logger.warning("an HTTP connection was refused: too many open files")
 
     @override

@@ -7,6 +7,7 @@ readable, whereas trio's streams first try a recv that usually finds no data.
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import socket
 import struct
@@ -27,6 +28,12 @@ _READ_BYTES = 64 * 1024
 _TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
+_ACCEPT_BATCH = 32
+_UNSENT_BYTES = 16 * 1024
+#: The errors of accept(2) that concern the listener. Trio pauses after the first four.
+_LISTENER_ERRORS = frozenset(
+    {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EBADF, errno.EINVAL}
+)
 
 #: Handles received data, which is valid only during the call, and returns whether it wants more.
 Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
@@ -61,6 +68,21 @@ class Stream(trio.abc.HalfCloseableStream):
             if not receiver(data):
                 return True
         return False
+
+    def start_receiving(self, receiver: Receiver) -> None:
+        """Pass received data to `receiver` in the background, until it returns False.
+
+        The receiver gets empty data if the stream ends or breaks, and must not raise. It may be
+        called before this returns, or outside of any task.
+        """
+
+        async def receive() -> None:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                if await self.receive_while(receiver):
+                    return
+            receiver(b"")
+
+        trio.lowlevel.spawn_system_task(receive)
 
     def has_input(self) -> bool:
         """Return whether data or the end of the stream has arrived, and waits to be received."""
@@ -113,16 +135,17 @@ class RelayStream(Stream):
 class TcpStream(Stream):
     """A connected socket; one task may send, and one receive."""
 
-    def __init__(self, connected: trio.SocketStream) -> None:
-        """Take ownership of the stream's socket."""
-        taken = connected.socket
-        self._socket = socket.socket(taken.family, taken.type, taken.proto, taken.detach())
+    def __init__(self, connected: trio.SocketStream | socket.socket) -> None:
+        """Take ownership of a socket, or of a stream's."""
+        self._socket = (
+            connected if isinstance(connected, socket.socket) else _detach(connected.socket)
+        )
         self._socket.setblocking(False)
         self._poller: Poller | None = None
 
     @property
     def raw_socket(self) -> socket.socket:
-        """The socket, for reading its addresses."""
+        """The socket, for passing it to another process."""
         return self._socket
 
     @override
@@ -221,6 +244,23 @@ class TcpStream(Stream):
         return count > 0
 
     @override
+    def start_receiving(self, receiver: Receiver) -> None:
+        self._poller = poller = self._poller or current_poller()
+        buffer = poller.buffer
+
+        def on_readable() -> bool:
+            try:
+                count = self._socket.recv_into(buffer)
+            except BlockingIOError:
+                return True  # Spurious wakeup.
+            except OSError:
+                count = 0
+            return receiver(buffer[:count]) and count > 0
+
+        if on_readable():
+            poller.start(self._open_fd(), on_readable)
+
+    @override
     async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint()
         try:
@@ -262,8 +302,7 @@ class TcpListener(trio.abc.Listener[Stream]):
     @property
     def address(self) -> str:
         """The bound address, as HOST:PORT."""
-        host, port = self._listener.socket.getsockname()[:2]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return _address_of(self._listener)
 
     @override
     async def accept(self) -> Stream:
@@ -272,6 +311,56 @@ class TcpListener(trio.abc.Listener[Stream]):
     @override
     async def aclose(self) -> None:
         await self._listener.aclose()
+
+
+@final
+class BatchListener(trio.abc.Listener[TcpStream]):
+    """A listening socket for clients that connect for each request.
+
+    Trio accepts one connection in each pass of its scheduler. This takes those that wait together,
+    so that their requests share a commit.
+    """
+
+    def __init__(self, listener: trio.SocketListener) -> None:
+        #: The bound address, as HOST:PORT.
+        self.address = _address_of(listener)
+        self._socket = _detach(listener.socket)
+        self._socket.setblocking(False)
+        # Connections inherit these options, which are those of trio's streams.
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(AttributeError, OSError):
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        #: How many connections may still be accepted before other tasks run.
+        self._left = 0
+
+    @override
+    async def accept(self) -> TcpStream:
+        while True:
+            if not self._left:
+                await trio.lowlevel.wait_readable(self._socket)
+                self._left = _ACCEPT_BATCH
+            self._left -= 1
+            try:
+                return TcpStream(self._socket.accept()[0])
+            except OSError as error:
+                self._left = 0
+                # Any other error means that no connection waits, or that one has already failed.
+                if error.errno in _LISTENER_ERRORS:
+                    raise
+
+    @override
+    async def aclose(self) -> None:
+        self._socket.close()
+        await trio.lowlevel.checkpoint()
+
+
+def _detach(taken: trio.socket.SocketType) -> socket.socket:
+    return socket.socket(taken.family, taken.type, taken.proto, taken.detach())
+
+
+def _address_of(listener: trio.SocketListener) -> str:
+    host, port = listener.socket.getsockname()[:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:

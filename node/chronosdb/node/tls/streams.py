@@ -137,6 +137,32 @@ class TlsStream(Stream):
         return not wants_more
 
     @override
+    def start_receiving(self, receiver: Receiver) -> None:
+        assert isinstance(self._transport, Stream), "the transport must support this too"
+        session = self._session
+
+        def pass_on() -> bool:
+            try:
+                while data := session.read(_READ_BYTES):
+                    if not receiver(data):
+                        return False
+                if not session.ended:
+                    return True
+            except TlsError as error:
+                logger.debug("a TLS connection broke: %s", error.message)
+            receiver(b"")
+            return False
+
+        def decrypt(records: bytes | bytearray | memoryview) -> bool:
+            if not records:
+                return receiver(b"")
+            session.receive_data(bytes(records))
+            return pass_on()
+
+        if pass_on():
+            self._transport.start_receiving(decrypt)
+
+    @override
     async def send_eof(self) -> None:
         self._announce_end()
         await self._transport.send_eof()
@@ -260,6 +286,13 @@ class AcceptedStream(Stream):
         if first and not receiver(first):
             return True
         return await stream.receive_while(receiver, defer)
+
+    @override
+    def start_receiving(self, receiver: Receiver) -> None:
+        assert self._stream is not None, "the handshake must come first"
+        first, self._first = self._first, b""
+        if not first or receiver(first):
+            self._stream.start_receiving(receiver)
 
     @override
     async def send_eof(self) -> None:

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http import forwarded
+from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
 from chronosdb.node.health.report import known_problem_metric
 from chronosdb.node.monitoring.metric import Metric
@@ -35,6 +36,8 @@ class WorkerEndpoints(Endpoints):
         self._secret = secret
         #: False while the supervisor may still add workers to `workers`.
         self.is_started = True
+        #: The requests that the supervisor has answered itself.
+        self.requests = RequestCounts()
 
     @override
     async def respond(self, path: str, credentials: Credentials) -> Response:
@@ -67,6 +70,7 @@ class WorkerEndpoints(Endpoints):
                 return status, TEXT, body
         pages = {name: body.decode() for name, (status, body) in responses.items() if status == 200}
         pages |= _pages_of_silent([name for name in responses if name not in pages], not pages)
+        pages["supervisor"] = metrics_page([self.requests.metric()]).decode()
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
         own = [
@@ -114,7 +118,8 @@ def _pages_of_silent(workers: Sequence[str], is_machine_down: bool) -> dict[str,
 
 def client_headers(client: Credentials, secret: bytes) -> bytes:
     """Return the header lines with which another process of this machine checks a client."""
-    headers = forwarded.HEADER + b": " + forwarded.describe_client(client, secret) + b"\r\n"
+    claim = forwarded.describe_client(client.address, client.certificate_name, secret)
+    headers = forwarded.HEADER + b": " + claim + b"\r\n"
     if client.token:
         headers += f"Authorization: Bearer {client.token}\r\n".encode()
     return headers

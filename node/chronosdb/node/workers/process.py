@@ -17,6 +17,7 @@ from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.socket_passing import ConnectionSender
+from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.node.workers.findings import FindingsSender
 from chronosdb.node.workers.link import LINK_VARIABLE, SupervisorLink
 from chronosdb.node.workers.ready_message import HEARTBEAT_S, READY_DECODER, ReadyMessage
@@ -110,7 +111,7 @@ class WorkerProcess:
             if trio.current_time() - began_s > _STABLE_S:
                 backoff.reset()
 
-    def hand_over(self, connection: trio.SocketStream) -> bool:
+    def hand_over(self, connection: TcpStream) -> bool:
         """Pass an HTTP connection to the worker. Return False if it cannot take one now."""
         if self.serving is None or self._missed > _MISSED_WHILE_RESPONSIVE:
             return False

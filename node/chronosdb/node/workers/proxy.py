@@ -12,15 +12,17 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
-import h11
 import trio
 
 from chronosdb.node.frontends.http import forwarded
-from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
-from chronosdb.node.frontends.http.credentials import credentials_of
+from chronosdb.node.frontends.http.endpoint import METHODS
+from chronosdb.node.frontends.http.exchange import Disconnected, Exchange, Headers, encode_head
+from chronosdb.node.frontends.http.parsing import Unparsable, take_response_head
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.input_buffer import InputBuffer
+from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.workers.ready_message import ReadyMessage
 
 _CONNECT_S: Final = 2.0
@@ -29,13 +31,13 @@ _EXCHANGE_S: Final = 150.0
 #: Well below the lowest `http_idle_timeout`, after which a worker closes a connection.
 _REUSE_S: Final = 2.0
 _IDLE_MAX: Final = 32
-_CHUNK_BYTES: Final = 65_536
-_REQUEST_HEADERS: Final = {b"authorization", b"content-type", b"content-encoding", b"if-none-match"}
+_LAST_CHUNK: Final = b"0\r\n\r\n"
+_REQUEST_HEADERS: Final = (b"authorization", b"content-type", b"content-encoding", b"if-none-match")
 #: Each worker collects this for itself and keeps its own history, so all viewers share one worker.
 TIMELINE: Final = "/api/v1/timeline"
 #: Response headers that the supervisor's own server sets.
-_OWN_HEADERS: Final = {b"connection", b"transfer-encoding", b"date", b"server"}
-_BROKEN: Final = (OSError, trio.BrokenResourceError, h11.ProtocolError)
+_OWN_HEADERS: Final = (b"connection", b"date", b"server")
+_BROKEN: Final = (OSError, trio.BrokenResourceError)
 
 
 class Destination(Protocol):
@@ -51,57 +53,81 @@ class Destination(Protocol):
 
 
 class _Link:
-    """An HTTP/1.1 connection to a worker."""
+    """An HTTP/1.1 connection to a worker, whose responses always state their length."""
 
     def __init__(self, address: str, stream: trio.abc.Stream) -> None:
+        assert isinstance(stream, Stream)
         self.address = address
         self.stream = stream
-        self.http = h11.Connection(h11.CLIENT)
+        self.input = InputBuffer(stream)
         self.idle_since_s = 0.0
-        #: Whether the current request was written completely, and its response has begun.
-        self.sent = self.responding = False
+        #: Whether the current request was written completely, and its response read completely.
+        self.is_sent = self.is_answered = False
 
-    async def exchange(self, request: h11.Request, receive: Receive, send: Send) -> None:
+    async def relay(self, exchange: Exchange, headers: Headers) -> None:
         """Relay a request and its response, until either side finishes or disconnects."""
-        self.sent = self.responding = False
-        async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.relative_deadline = _EXCHANGE_S
-            nursery.start_soon(self._upload, request, receive, nursery.cancel_scope)
+        self.is_sent = self.is_answered = False
+        body = exchange.receive_now()
+        if exchange.has_more_body:
+            headers[b"transfer-encoding"] = b"chunked"
+            body = _chunk(body)
+        else:
+            headers[b"content-length"] = b"%d" % len(body)
+        line = f"{exchange.method} {exchange.path}?".encode() + exchange.query + b" HTTP/1.1"
+        data = encode_head(line, headers) + body
+        rest = data[self.stream.send_now(data) :]
+        exchange.scope.relative_deadline = _EXCHANGE_S
+        with exchange.scope:
+            if not (rest or exchange.has_more_body):
+                self.is_sent = True
+                await self._download(exchange)
+                return
+            # A worker may refuse a request before it has read all of it.
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._upload, exchange, rest)
+                await self._download(exchange)
+                nursery.cancel_scope.cancel()
+
+    async def _upload(self, exchange: Exchange, first: bytes) -> None:
+        try:
             with suppress(*_BROKEN):
-                await self._download(send)
-            nursery.cancel_scope.cancel()
+                await self.stream.send_all(first)
+                while exchange.has_more_body:
+                    data = _chunk(await exchange.receive())
+                    await self.stream.send_all(
+                        data if exchange.has_more_body else data + _LAST_CHUNK
+                    )
+                self.is_sent = True
+        except Disconnected:
+            exchange.abandon()
 
-    async def _upload(self, head: h11.Request, receive: Receive, scope: trio.CancelScope) -> None:
-        with suppress(*_BROKEN):  # A worker may refuse a request before it has read all of it.
-            await self.stream.send_all(self.http.send(head))
-            while (message := await receive())["type"] == "http.request":
-                if body := message.get("body"):
-                    await self.stream.send_all(self.http.send(h11.Data(body)))
-                if not message.get("more_body"):
-                    await self.stream.send_all(self.http.send(h11.EndOfMessage()))
-                    self.sent = True
-            scope.cancel()
+    async def _download(self, exchange: Exchange) -> None:
+        source = self.input
+        try:
+            while (head := take_response_head(source.data)) is None:
+                if not await source.fill():
+                    return
+            status, headers = head
+            stays_open = b"connection" not in headers
+            for name in _OWN_HEADERS:
+                headers.pop(name, None)
+            length = int(headers.get(b"content-length", 0))
+            await exchange.respond(status, headers, source.take(length), length)
+            while exchange.unsent_bytes and (source.data or await source.fill()):
+                await exchange.send(source.take(exchange.unsent_bytes))
+            self.is_answered = stays_open and not exchange.unsent_bytes
+        except Unparsable:
+            return
+        except Disconnected:
+            exchange.abandon()
 
-    async def _download(self, send: Send) -> None:
-        while True:
-            match event := self.http.next_event():
-                case h11.NEED_DATA:
-                    self.http.receive_data(bytes(await self.stream.receive_some(_CHUNK_BYTES)))
-                case h11.Response(status_code=code):
-                    self.responding = True
-                    headers = [pair for pair in event.headers if pair[0] not in _OWN_HEADERS]
-                    await send({"type": "http.response.start", "status": code, "headers": headers})
-                case h11.Data(data=data):
-                    await send({"type": "http.response.body", "body": data, "more_body": True})
-                case h11.EndOfMessage():
-                    await send({"type": "http.response.body"})
-                    return
-                case _:
-                    return
+
+def _chunk(part: bytes) -> bytes:
+    return b"%x\r\n%s\r\n" % (len(part), part) if part else b""
 
 
 class WorkerProxy:
-    """An ASGI application that raises HttpError if no worker responds."""
+    """An application that raises HttpError if no worker responds."""
 
     def __init__(self, workers: Sequence[Destination], network: Network, secret: bytes) -> None:
         self._workers = workers
@@ -110,10 +136,10 @@ class WorkerProxy:
         self._secret = secret
         self._idle: dict[str, list[_Link]] = defaultdict(list)
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def __call__(self, exchange: Exchange) -> None:
         """Relay one request, whose Host and Origin have been checked."""
         start = 0
-        if scope["path"] != TIMELINE:
+        if exchange.path != TIMELINE:
             self._turn = start = (self._turn + 1) % max(len(self._workers), 1)
         for worker in [*self._workers[start:], *self._workers[:start]]:
             if (link := await self._connect(worker)) is not None:
@@ -121,24 +147,29 @@ class WorkerProxy:
         else:
             raise HttpError(503, "overloaded", "no worker is serving; try again")
         try:
-            await link.exchange(self._request(scope, link.address), receive, send)
+            await link.relay(exchange, self._headers(exchange, link.address))
         finally:
             idle = self._idle[worker.name]
-            if link.sent and set(link.http.states.values()) == {h11.DONE} and len(idle) < _IDLE_MAX:
-                link.http.start_next_cycle()
+            # After an unknown method, the worker may serve the link with its slow fallback.
+            is_reusable = link.is_sent and link.is_answered and exchange.method in METHODS
+            if is_reusable and len(idle) < _IDLE_MAX:
                 link.idle_since_s = trio.current_time()
                 idle.append(link)
             else:
                 await trio.aclose_forcefully(link.stream)
-        if not link.responding:
+        if not (exchange.status or exchange.is_abandoned):
             detail = f"worker {worker.name} did not respond; a change may still take effect"
             raise HttpError(503, "connection_lost", detail)
+        exchange.route = None
+        if exchange.scope.cancel_called:
+            raise Disconnected
 
     async def _connect(self, worker: Destination) -> _Link | None:
         address = None if worker.serving is None else worker.serving.http
         while idle := self._idle[worker.name]:
             link = idle.pop()
-            if link.address == address and trio.current_time() - link.idle_since_s < _REUSE_S:
+            is_fresh = trio.current_time() - link.idle_since_s < _REUSE_S
+            if is_fresh and link.address == address and not link.input.has_ended:
                 return link
             await trio.aclose_forcefully(link.stream)
         if address is not None:
@@ -146,12 +177,9 @@ class WorkerProxy:
                 return _Link(address, await self._network.open_stream(*split_address(address)))
         return None
 
-    def _request(self, scope: Scope, address: str) -> h11.Request:
-        headers = [
-            (b"host", address.encode()),
-            (b"transfer-encoding", b"chunked"),
-            (forwarded.HEADER, forwarded.describe_client(credentials_of(scope), self._secret)),
-            *(pair for pair in scope["headers"] if pair[0] in _REQUEST_HEADERS),
-        ]
-        target = scope["raw_path"] + b"?" + scope["query_string"]
-        return h11.Request(method=scope["method"], target=target, headers=headers)
+    def _headers(self, exchange: Exchange, address: str) -> Headers:
+        given = exchange.headers
+        remote = exchange.remote
+        claim = forwarded.describe_client(remote.address, remote.certificate_name, self._secret)
+        passed = {name: given[name] for name in _REQUEST_HEADERS if name in given}
+        return {b"host": address.encode(), forwarded.HEADER: claim, **passed}

@@ -7,8 +7,8 @@ supervisor only for the pages that describe the whole machine.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from dataclasses import dataclass, replace
-from functools import partial
 
 import trio
 from typing_extensions import override
@@ -17,12 +17,13 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.setting_kinds import Address
-from chronosdb.node.frontends.http import server
-from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send
+from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
+from chronosdb.node.frontends.http.server import Server
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.clock import system_clock
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.socket_passing import ConnectionReceiver
 from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
@@ -53,13 +54,11 @@ class SupervisedNode:
             if self._link.findings >= 0:
                 nursery.start_soon(self._findings.run, self._link.findings)
             if self._link.public:
-                nursery.start_soon(
-                    partial(server.serve_accepted, output=node.output),
-                    self.pages(),
-                    ConnectionReceiver(self._link.channel),
-                    node.tls.acceptor,
-                    self._config.http_idle_timeout_ms,
+                idle_ms = self._config.http_idle_timeout_ms
+                server = Server(
+                    self.pages(), node.tls.acceptor, idle_ms, node.output, system_clock()
                 )
+                nursery.start_soon(server.run, [ConnectionReceiver(self._link.channel)])
             await node.run(task_status)
             nursery.cancel_scope.cancel()
 
@@ -69,7 +68,7 @@ class SupervisedNode:
         pages = _MachinePages(self._link, tls.network(workers=True), self._node.application)
         # What the API may serve depends on who can reach the machine's port, not the worker's own.
         exposed = replace(self._config, http=Address(*split_address(self._link.public)))
-        pages.site = Guard(pages.route, exposed, tls.covers)
+        pages.site = Guard(pages.route, exposed, tls.covers, self._node.requests)
         return pages
 
 
@@ -94,15 +93,12 @@ class _MachinePages(Endpoints):
     async def respond(self, path: str, credentials: Credentials) -> Response:
         if path == "/health":
             return 200, TEXT, b"OK"
-        if path not in {"/ready", "/in-sync", "/metrics"}:
-            return self.unknown
         headers = client_headers(credentials, self._secret)
         # The supervisor itself waits `TIMEOUT_S` for a worker that does not respond.
         status, body = await get(self._network, self._address, path, headers, 2 * TIMEOUT_S)
         is_metrics = path == "/metrics" and status == 200
         return status, CONTENT_TYPE if is_metrics else TEXT, body
 
-    async def route(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def route(self, exchange: Exchange) -> Awaitable[None]:
         """Serve a request to the API or the dashboard."""
-        app = self._relay if scope["path"] == TIMELINE else self._application
-        await app(scope, receive, send)
+        return (self._relay if exchange.path == TIMELINE else self._application)(exchange)

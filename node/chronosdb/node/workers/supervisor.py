@@ -25,13 +25,14 @@ from chronosdb.node.datadir.worker_identity import (
     WorkersIdentity,
     load_or_create_workers,
 )
-from chronosdb.node.frontends.http import server
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
+from chronosdb.node.frontends.http.server import Server
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment, address_in_errors
 from chronosdb.node.runtime.socket_passing import peek
+from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
 from chronosdb.node.workers.link import SupervisorLink
@@ -127,22 +128,24 @@ class Supervisor:
             return SupervisorLink()
         output = Budget(config.output_budget_bytes, "output_budget")
         nursery.start_soon(output.run)
-        serve = partial(
-            server.serve,
+        server = partial(
+            Server,
             tls=self._tls.acceptor,
             idle_timeout_ms=config.http_idle_timeout_ms,
             output=output,
+            clock=self._env.clock,
         )
         is_direct = config.workers_http == "direct" or (
             config.workers_http == "auto" and in_cluster
         )
         hand_over = self._hand_over if is_direct else None
         with address_in_errors(str(config.http)):
-            await nursery.start(partial(serve, hand_over=hand_over), pages, str(config.http))
-        [url] = await nursery.start(serve, with_forwarded_client(pages, self._secret), _ANY_PORT)
-        return SupervisorLink(self._secret.decode(), str(config.http), url.removeprefix("http://"))
+            await nursery.start(server(pages, hand_over=hand_over).listen, str(config.http))
+        private = server(with_forwarded_client(pages, self._secret))
+        address = await nursery.start(private.listen, _ANY_PORT)
+        return SupervisorLink(self._secret.decode(), str(config.http), address)
 
-    async def _hand_over(self, connection: trio.SocketStream) -> bool:
+    async def _hand_over(self, connection: TcpStream) -> bool:
         """Pass a new HTTP connection to the next worker that can take it, if there is one.
 
         Probes stay here, so that a worker's crash cannot break one. With TLS they cannot be told
@@ -160,7 +163,7 @@ class Supervisor:
         network = self._tls.network(workers=True)
         endpoints = WorkerEndpoints(self._processes, network, self._secret)
         proxy = WorkerProxy(self._processes, network, self._secret)
-        endpoints.site = Guard(proxy, self._config, self._tls.covers)
+        endpoints.site = Guard(proxy, self._config, self._tls.covers, endpoints.requests)
         return endpoints
 
     async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:

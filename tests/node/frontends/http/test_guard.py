@@ -1,24 +1,25 @@
 """The exposure rule, the Host and Origin checks, and the client that a worker is told about."""
 
+import json
+
 import httpx
 import pytest
-from starlette.responses import JSONResponse
 
-from chronosdb.node.api.access import Credentials
 from chronosdb.node.configuration.config import Address, Config
 from chronosdb.node.frontends.http import forwarded
-from chronosdb.node.frontends.http.credentials import credentials_of
+from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.guard import Guard
+from tests.support.http_transport import MemoryTransport, server_of
 
 EXPOSED = {"http": Address("0.0.0.0", 8080), "insecure_i_know": True}
 
 
-async def show_certificate(scope, receive, send):
-    await JSONResponse(credentials_of(scope).certificate_name)(scope, receive, send)
+async def show_certificate(exchange):
+    await exchange.respond(200, {}, json.dumps(exchange.credentials().certificate_name).encode())
 
 
 async def get(app, headers):
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+    async with httpx.AsyncClient(transport=MemoryTransport(server_of(app))) as client:
         return await client.get("http://localhost:8080/", headers=headers)
 
 
@@ -48,7 +49,9 @@ async def get(app, headers):
     ],
 )
 async def test_only_intended_requests_pass(settings, headers, status):
-    response = await get(Guard(show_certificate, Config(**settings), lambda _host: False), headers)
+    response = await get(
+        Guard(show_certificate, Config(**settings), lambda _host: False, RequestCounts()), headers
+    )
     assert response.status_code == status
     assert response.headers["content-security-policy"].startswith("default-src 'none'")
     assert response.headers["x-content-type-options"] == "nosniff"
@@ -58,15 +61,15 @@ async def test_only_intended_requests_pass(settings, headers, status):
     ("signed", "known", "name"), [(b"a", b"a", "app"), (b"b", b"a", None), (b"", b"", None)]
 )
 async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name):
-    value = forwarded.describe_client(Credentials(certificate_name="app"), signed)
+    value = forwarded.describe_client("", "app", signed)
     app = forwarded.with_forwarded_client(show_certificate, known)
     assert (await get(app, {forwarded.HEADER: value})).json() == name
 
 
 async def test_scripts_load_through_a_proxy_that_changes_the_host_but_data_does_not():
-    guard = Guard(show_certificate, Config(), lambda _host: False)
+    guard = Guard(show_certificate, Config(), lambda _host: False, RequestCounts())
     async with httpx.AsyncClient(
-        transport=httpx.ASGITransport(guard),
+        transport=MemoryTransport(server_of(guard)),
         base_url="http://localhost:8080",
         headers={"origin": "http://proxy.example"},
     ) as client:

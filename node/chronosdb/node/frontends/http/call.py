@@ -47,12 +47,12 @@ class Call:
         #: The topic whose `partitions` were last asked for, and their count.
         self._topic = ""
         self.partition_count = 0
-        self._finish_at_s = trio.current_time() + _WORK_S
+        self.began_s = trio.current_time()
 
     @property
     def has_time(self) -> bool:
         """Whether the request may start more work."""
-        return trio.current_time() < self._finish_at_s
+        return trio.current_time() < self.began_s + _WORK_S
 
     def require(self, action: Action, topic: str, group: str = "") -> None:
         """Check a permission before any work, so that an error names the grant that is needed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from types import UnionType
@@ -13,6 +14,7 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.unreadable import UNREADABLE, json_problem
 
 PREFIX: Final = "/api/v1"
+METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 _PAYLOAD_HINT: Final = "; to publish any JSON value, use the field json"
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
@@ -38,6 +40,7 @@ class Endpoint:
     ) -> None:
         self.method = method
         self.path = PREFIX + path
+        self._path_names = re.findall(r"\{(\w+)", path)
         self.tag = tag
         self.handler = handler
         #: Whether a client without credentials may call it.
@@ -58,9 +61,10 @@ class Endpoint:
             for name, kind in self.parameters.items()
         }
 
-    def arguments(self, path: dict[str, str], query: dict[str, str], body: bytes) -> dict[str, Any]:
+    def arguments(self, path: list[str], query: dict[str, str], body: bytes) -> dict[str, Any]:
         """Validate a request and return the handler's arguments, or raise InvalidArgument."""
-        given = {name: msgspec.json.encode(v) for name, v in (path | {"query": query}).items()}
+        given = dict(zip(self._path_names, map(msgspec.json.encode, path), strict=True))
+        given["query"] = msgspec.json.encode(query)
         # A generated Go client sends null for a body that its caller has left out.
         given["body"] = b"{}" if not body or body.strip() == b"null" else body
         arguments = {}

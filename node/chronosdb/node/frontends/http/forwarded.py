@@ -6,33 +6,35 @@ It is signed with the secret that they share, so that no other process can claim
 from __future__ import annotations
 
 import hmac
-import json
+from collections.abc import Awaitable
+from functools import lru_cache
 from typing import Final
 
-from chronosdb.node.api.access import Credentials
-from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send, header
+from msgspec import json
+
+from chronosdb.node.frontends.http.exchange import App, Exchange, Remote
 
 HEADER: Final = b"chronos-client"
+_CLAIM: Final = json.Decoder(tuple[str, str | None])
 
 
-def describe_client(client: Credentials, secret: bytes) -> bytes:
+@lru_cache(maxsize=1024)
+def describe_client(address: str, certificate_name: str | None, secret: bytes) -> bytes:
     """Return the header's value for a request."""
-    claim = json.dumps([client.address, client.certificate_name]).encode()
+    claim = json.encode([address, certificate_name])
     return _signature(secret, claim) + b" " + claim
 
 
 def with_forwarded_client(app: App, secret: bytes) -> App:
     """Make `app` see the client that a correctly signed header describes."""
 
-    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        value = header(scope, HEADER) if scope["type"] == "http" else ""
-        signature, _, claim = value.encode().partition(b" ")
-        if claim and secret and hmac.compare_digest(signature, _signature(secret, claim)):
-            address, name = json.loads(claim)
-            scope = {**scope, "client": (address, 0), "state": {"certificate_name": name}}
-        await app(scope, receive, send)
+    def serve(exchange: Exchange) -> Awaitable[None]:
+        signature, _, claim = exchange.headers.get(HEADER, b"").partition(b" ")
+        if claim and hmac.compare_digest(signature, _signature(secret, claim)):
+            exchange.remote = Remote(exchange.remote.scheme, *_CLAIM.decode(claim))
+        return app(exchange)
 
-    return serve
+    return serve if secret else app
 
 
 def _signature(secret: bytes, claim: bytes) -> bytes:

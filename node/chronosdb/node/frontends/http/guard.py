@@ -8,7 +8,8 @@ from ipaddress import ip_address
 from typing import Final
 
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.frontends.http.asgi import App, Message, Receive, Scope, Send, header
+from chronosdb.node.frontends.http.counts import RequestCounts
+from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.wire.text import quoted
 
@@ -44,9 +45,12 @@ def disabled_reason(config: Config) -> str | None:
 
 
 class Guard:
-    """ASGI middleware that refuses requests if the API is off, or if another site sent them."""
+    """Refuses requests if the API is off or another site sent them, and answers failed ones."""
 
-    def __init__(self, app: App, config: Config, is_certified: Callable[[str], bool]) -> None:
+    def __init__(
+        self, app: App, config: Config, is_certified: Callable[[str], bool], counts: RequestCounts
+    ) -> None:
+        self._counts = counts
         self._is_certified = is_certified
         self._app = app
         self._disabled = disabled_reason(config)
@@ -54,21 +58,18 @@ class Guard:
         own = (a.host.lower() for a in (config.http, config.listen, config.advertise) if a)
         self._hosts = {"localhost", *own, *config.http_hosts}
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    async def __call__(self, exchange: Exchange) -> None:
         """Check and serve one request."""
-
-        async def send_with_headers(message: Message) -> None:
-            if message["type"] == "http.response.start":
-                message["headers"] = list((_HEADERS | dict(message["headers"])).items())
-            await send(message)
-
+        exchange.default_headers = _HEADERS
         try:
-            self._check(scope)
-            await self._app(scope, receive, send_with_headers)
+            self._check(exchange)
+            await self._app(exchange)
         except HttpError as error:
-            await error.respond(send_with_headers)
+            await error.respond(exchange)
+        finally:
+            self._counts.add(exchange)
 
-    def _check(self, scope: Scope) -> None:
+    def _check(self, exchange: Exchange) -> None:
         if self._disabled is not None:
             raise HttpError(
                 404,
@@ -77,10 +78,10 @@ class Guard:
             )
         # Publishers choose a webhook's body, so a webhook must not reach this API. The check uses
         # the header, because a node does not know every address that leads to this port.
-        if header(scope, b"user-agent") == WEBHOOK_AGENT:
+        if exchange.header(b"user-agent") == WEBHOOK_AGENT:
             raise HttpError(403, "foreign_origin", "a webhook may not call the API of a node")
-        host = header(scope, b"host").lower()
-        origin = header(scope, b"origin").lower()
+        host = exchange.header(b"host").lower()
+        origin = exchange.header(b"origin").lower()
         if not self._is_own(host):
             raise HttpError(
                 421,
@@ -88,12 +89,12 @@ class Guard:
                 f"the Host header {quoted(host)} does not name this node; if it should, add the"
                 " name to the setting http_hosts",
             )
-        if scope["raw_path"].startswith(b"/static/"):
-            # These files hold no data. Browsers send an Origin for scripts, without which the page
+        if not origin or exchange.path.startswith("/static/"):
+            # Static files hold no data. Browsers send an Origin for scripts, without which the page
             # could not show the refusal below.
             return
         # A proxy may have terminated TLS, so an https origin also matches a plaintext request.
-        if origin not in {"", f"{scope['scheme']}://{host}", f"https://{host}"}:
+        if origin not in {f"{exchange.remote.scheme}://{host}", f"https://{host}"}:
             raise HttpError(
                 403,
                 "foreign_origin",

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 from chronosdb.node.api.service import Service
-from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send
+from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 
@@ -18,12 +18,12 @@ class LazyApplication:
         self._env = env
         self._app: App | None = None
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+    def __call__(self, exchange: Exchange) -> Awaitable[None]:
         """Serve one request, or raise HttpError."""
         if (service := self._service()) is None:
             raise HttpError(503, "overloaded", "the node is starting; try again")
         if self._app is None:
             from chronosdb.node.frontends.http.application import Application  # noqa: PLC0415
 
-            self._app = Application(service, self._env)
-        await self._app(scope, receive, send)
+            self._app = Application(service, self._env).serve
+        return self._app(exchange)

@@ -3,57 +3,50 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from typing import Final, TypeAlias
+from urllib.parse import unquote
 
 from typing_extensions import override
 
 from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Resource
 from chronosdb.node.api.service import Service
-from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send, run_draining
-from chronosdb.node.frontends.http.credentials import credentials_of
+from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.wire.errors import AuthError, Overloaded
 
 TEXT: Final = "text/plain; charset=utf-8"
+_PATHS: Final = frozenset({"/health", "/ready", "/in-sync", "/metrics"})
 
 #: Status, content type, body.
 Response: TypeAlias = tuple[int, str, bytes]
 
 
 class Endpoints(ABC):
-    """A minimal ASGI application that selects a response by path."""
+    """The application of an HTTP port. It answers probes, and leaves other paths to its `site`."""
 
     unknown: Final[Response] = (404, TEXT, b"try /health, /ready or /metrics")
-    #: The API and the dashboard, which serve the paths that `respond` does not know.
+    #: The API and the dashboard, which serve all other paths.
     site: App | None = None
 
     @abstractmethod
     async def respond(self, path: str, credentials: Credentials) -> Response:
         """Return the HTTP response for the URL `path`, or a 404 response if it does not exist."""
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle an HTTP request or the ASGI lifespan protocol."""
-        if scope["type"] == "lifespan":
-            await _lifespan(receive, send)
-        elif scope["type"] == "http":
-            await run_draining(self._respond, scope, receive, send)
-        else:
-            await send({"type": "websocket.close"})  # Refuses the handshake with status 403.
+    def __call__(self, exchange: Exchange) -> Awaitable[None]:
+        """Serve one request."""
+        path = unquote(exchange.path)
+        if path in _PATHS or self.site is None:
+            return self._serve(path, exchange)
+        return self.site(exchange)
 
-    async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        response = await self.respond(scope["path"], credentials_of(scope))
-        if response is self.unknown and self.site is not None:
-            await self.site(scope, receive, send)
-            return
-        status, content_type, text = response
-        body = b"" if scope["method"] == "HEAD" else text
-        headers = [(b"content-type", content_type.encode())]
+    async def _serve(self, path: str, exchange: Exchange) -> None:
+        status, content_type, body = await self.respond(path, exchange.credentials())
+        headers = {b"content-type": content_type.encode()}
         if status == 401:
-            headers.append((b"www-authenticate", b"Bearer"))
-        await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": body})
+            headers[b"www-authenticate"] = b"Bearer"
+        await exchange.respond(status, headers, body)
 
 
 class NodeEndpoints(Endpoints):
@@ -107,12 +100,3 @@ async def _scrape(
 
     with closing(session):
         return 200, CONTENT_TYPE, await metrics.scrape(is_visible)
-
-
-async def _lifespan(receive: Receive, send: Send) -> None:
-    """Acknowledge ASGI lifespan events; there is nothing to start or stop."""
-    while True:
-        event = (await receive())["type"]
-        await send({"type": f"{event}.complete"})
-        if event == "lifespan.shutdown":
-            return

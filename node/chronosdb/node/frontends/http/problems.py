@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 
 from chronosdb.common.advice import reworded
-from chronosdb.node.frontends.http.asgi import Send
+from chronosdb.node.frontends.http.exchange import Exchange, Headers
 from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError
 
@@ -51,7 +50,7 @@ class HttpError(Exception):
         detail: str,
         *,
         details: dict[str, Any] | None = None,
-        headers: Mapping[str, str] | None = None,
+        headers: Headers | None = None,
     ) -> None:
         super().__init__(detail)
         title = HTTPStatus(status).phrase
@@ -59,11 +58,11 @@ class HttpError(Exception):
         self._problem = ProblemDetails(
             "about:blank", title, status, detail[:_DETAIL_CHARS], code, retryable, details or {}
         )
-        self._headers = {"content-type": PROBLEM_JSON, **(headers or {})}
+        self._headers = {b"content-type": PROBLEM_JSON.encode(), **(headers or {})}
         if retryable:
-            self._headers["retry-after"] = "1"
+            self._headers[b"retry-after"] = b"1"
         if status == 401:
-            self._headers["www-authenticate"] = "Bearer"
+            self._headers[b"www-authenticate"] = b"Bearer"
 
     @classmethod
     def of(cls, error: ChronosError) -> HttpError:
@@ -74,12 +73,8 @@ class HttpError(Exception):
             status = 403
         return cls(status, error.code, detail_of(error), details=error.details)
 
-    async def respond(self, send: Send) -> None:
+    async def respond(self, exchange: Exchange) -> None:
         """Send the error response."""
         drop_frames(self)
         body = msgspec.json.encode(self._problem) + b"\n"
-        headers = [(name.encode(), value.encode()) for name, value in self._headers.items()]
-        headers.append((b"content-length", b"%d" % len(body)))
-        status = self._problem.status
-        await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": body})
+        await exchange.respond(self._problem.status, self._headers, body)

@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, closing
-from functools import partial
+from contextlib import nullcontext
 from typing import Any, Final
 from urllib.parse import parse_qsl, unquote
 
 import msgspec
 import trio
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
 
 from chronosdb.node.api.access import ANONYMOUS
-from chronosdb.node.api.base_session import Sink
 from chronosdb.node.api.service import Service, Session
-from chronosdb.node.frontends.http.asgi import disconnected
 from chronosdb.node.frontends.http.call import Call
-from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.frontends.http.endpoint import Endpoint
+from chronosdb.node.frontends.http.exchange import Disconnected, Exchange, Headers
 from chronosdb.node.frontends.http.models import with_objects
 from chronosdb.node.frontends.http.problems import HttpError
-from chronosdb.node.frontends.http.sending import wait_for_turn
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, Overloaded, Timeout
 
@@ -37,6 +29,25 @@ _BODY_TIMEOUT_S: Final = 30.0
 #: Limits on all requests in progress, including long polls.
 _REQUESTS_MAX: Final = 4096
 _BUFFERED_BYTES_MAX: Final = 128 * 1024 * 1024
+_NO_TURN: Final = nullcontext()
+
+
+class _Request:
+    """The state of one request in progress."""
+
+    #: The bytes of its body that count against the node's limit.
+    size = 0
+    #: Why its credentials or grants no longer hold, or "".
+    revocation = ""
+
+    def __init__(self, endpoint: Endpoint, exchange: Exchange) -> None:
+        self.endpoint = endpoint
+        self.exchange = exchange
+        self.response_headers: Headers = {}
+
+    def revoke(self, reason: str) -> None:
+        self.revocation = reason
+        self.exchange.scope.cancel()
 
 
 class Requests:
@@ -48,66 +59,68 @@ class Requests:
         self._count = 0
         self._buffered_bytes = 0
 
-    async def serve(self, endpoint: Endpoint, request: Request) -> Response:
-        """Return the response to a request, or raise HttpError."""
-        headers: dict[str, str] = {}
+    async def serve(self, endpoint: Endpoint, exchange: Exchange, *parameters: str) -> None:
+        """Respond to a request, given the encoded parameters of its path, or raise HttpError."""
+        request = _Request(endpoint, exchange)
         try:
-            result = await self._call(endpoint, request, headers)
-            if result is None:
-                return Response(status_code=204, headers=headers)
-            body = msgspec.json.encode(with_objects(result)) + b"\n"
+            body = _encode(await self._call(request, parameters))
         except ChronosError as error:
             raise HttpError.of(error) from None
-        except ClientDisconnect:
-            raise HttpError(400, "connection_lost", "the client closed its connection") from None
-        except HttpError:
+        except (HttpError, Disconnected):
             raise
         except Exception:
             logger.exception("unexpected error in %s %s", endpoint.method, endpoint.path)
             raise HttpError(500, "internal", "unexpected error; see the node's log") from None
-        headers["chronos-feature-level"] = f"{self._service.feature_level:d}"
-        return Response(body, headers=headers, media_type="application/json")
+        headers = request.response_headers
+        if body:
+            headers[b"chronos-feature-level"] = b"%d" % self._service.feature_level
+            headers[b"content-type"] = b"application/json"
+        await exchange.respond(200 if body else 204, headers, body)
 
-    async def _call(self, endpoint: Endpoint, request: Request, headers: dict[str, str]) -> Any:
-        """Return the endpoint's result, and add to the `headers` of its response."""
-        revoked = Future[m.Message]()
-        sink = Sink(revoked.set, has_capacity=lambda: False, spawn=lambda _work: None)
-        with closing(await self._login(endpoint, request, sink)) as session:
-            session.forwards = True
-            async with self._admitted(request) as body:
-                arguments = endpoint.arguments(*_url_parameters(request), body)
-                name = endpoint.handler.__name__
-                login_required = self._service.requires_login
-                may_split = self._service.feature_level >= m.SplitTopic.level
-                call = Call(
-                    name, session, self._env, login_required=login_required, may_split=may_split
-                )
-                with trio.move_on_after(endpoint.timeout_s):
-                    result = await _first_of(
-                        partial(self._handle, endpoint, request, call, arguments),
-                        partial(_fail_on_disconnect, request),
-                        partial(_fail_on_revocation, revoked),
-                    )
-                    if call.warning:
-                        headers["chronos-warning"] = call.warning
-                    return result
+    async def _call(self, request: _Request, parameters: tuple[str, ...]) -> Any:
+        """Return the endpoint's result. A deadline, a disconnect or a revocation cancels it."""
+        endpoint = request.endpoint
+        exchange = request.exchange
+        service = self._service
+        session = await self._login(request)
+        session.forwards = True
+        self._count += 1
+        try:
+            body = await self._read_body(request)
+            arguments = endpoint.arguments(*_decode_url(parameters, exchange.query), body)
+            call = Call(
+                endpoint.handler.__name__,
+                session,
+                self._env,
+                login_required=service.requires_login,
+                may_split=service.feature_level >= m.SplitTopic.level,
+            )
+            exchange.scope.deadline = call.began_s + endpoint.timeout_s
+            with exchange.scope, await service.output.turn() if endpoint.bulk else _NO_TURN:
+                await self._env.clock.wait_for_votes()
+                result = await endpoint.handler(call, **arguments)
+                if call.warning:
+                    request.response_headers[b"chronos-warning"] = _header_text(call.warning)
+                return result
+        finally:
+            self._count -= 1
+            self._buffered_bytes -= request.size
+            session.close()
+        if exchange.is_abandoned:
+            raise Disconnected
+        if request.revocation:
+            raise AuthError(request.revocation)
         raise Timeout(f"no result within {endpoint.timeout_s:g} s; a change may still take effect")
 
-    async def _handle(
-        self, endpoint: Endpoint, request: Request, call: Call, arguments: dict[str, Any]
-    ) -> Any:
-        if endpoint.bulk:
-            await wait_for_turn(request.scope, self._service.output)
-        await self._env.clock.wait_for_votes()
-        return await endpoint.handler(call, **arguments)
-
-    async def _login(self, endpoint: Endpoint, request: Request, sink: Sink) -> Session:
-        credentials = credentials_of(request.scope)
+    async def _login(self, request: _Request) -> Session:
+        if not self._service.requires_login:
+            return self._service.session(ANONYMOUS)
+        credentials = request.exchange.credentials()
         anonymous = not (credentials.token or credentials.certificate_name)
-        if anonymous and endpoint.public:
+        if anonymous and request.endpoint.public:
             return self._service.session(ANONYMOUS)
         try:
-            return await self._service.login(credentials, sink)
+            return await self._service.login(credentials, on_revoked=request.revoke)
         except Overloaded as error:
             raise HttpError(429, error.code, error.message) from None
         except AuthError:
@@ -115,87 +128,57 @@ class Requests:
                 raise
         raise AuthError("this node requires authentication: send `Authorization: Bearer TOKEN`")
 
-    @asynccontextmanager
-    async def _admitted(self, request: Request) -> AsyncIterator[bytes]:
-        """Read a request's body, and count both against the node's limits until the block ends."""
-        chunks: list[bytes] = []
-        size = 0
-        self._count += 1
-        try:
-            _check_body(request, int(request.headers.get("content-length", 0)))
+    async def _read_body(self, request: _Request) -> bytes:
+        exchange = request.exchange
+        body = self._admit(request, exchange.receive_now())
+        if exchange.has_more_body:
+            whole = bytearray(body)
             with trio.move_on_after(_BODY_TIMEOUT_S) as timeout:
-                more = True
-                while more:  # An async generator such as `request.stream` would need closing.
-                    message = await request.receive()
-                    if message["type"] == "http.disconnect":
-                        raise ClientDisconnect
-                    chunks.append(chunk := message.get("body", b""))
-                    more = message.get("more_body", False)
-                    size = size + len(chunk)
-                    self._buffered_bytes += len(chunk)
-                    _check_body(request, size)
-                    if self._count > _REQUESTS_MAX or self._buffered_bytes > _BUFFERED_BYTES_MAX:
-                        raise Overloaded("too many HTTP requests are in progress; try again")
+                while exchange.has_more_body:
+                    whole += self._admit(request, await exchange.receive())
             if timeout.cancelled_caught:
                 detail = f"the request body did not arrive within {_BODY_TIMEOUT_S:g} s"
                 raise HttpError(408, "timeout", detail)
-            body = b"".join(chunks).removeprefix(b"\xef\xbb\xbf")  # A byte order mark.
-            chunks.clear()
-            yield body
-        finally:
-            self._count -= 1
-            self._buffered_bytes -= size
+            body = bytes(whole)
+        return body.removeprefix(b"\xef\xbb\xbf")  # A byte order mark.
+
+    def _admit(self, request: _Request, part: bytes) -> bytes:
+        """Count a part of a body against the limits, and return it."""
+        request.size += len(part)
+        self._buffered_bytes += len(part)
+        headers = request.exchange.headers
+        _check_body(headers, max(request.size, int(headers.get(b"content-length", 0))))
+        if self._count > _REQUESTS_MAX or self._buffered_bytes > _BUFFERED_BYTES_MAX:
+            raise Overloaded("too many HTTP requests are in progress; try again")
+        return part
 
 
-def _check_body(request: Request, size: int) -> None:
+def _check_body(headers: Headers, size: int) -> None:
     if size > MAX_BODY_BYTES:
         detail = f"the request body exceeds {MAX_BODY_BYTES} bytes; send fewer events at a time"
         raise HttpError(413, "too_large", detail)
-    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
-    encoding = request.headers.get("content-encoding", "identity")
-    if size and (media_type, encoding) != ("application/json", "identity"):
+    media_type = headers.get(b"content-type", b"").partition(b";")[0].strip().lower()
+    encoding = headers.get(b"content-encoding", b"identity")
+    if size and (media_type, encoding) != (b"application/json", b"identity"):
         detail = "send uncompressed JSON, with the header `content-type: application/json`"
         raise HttpError(415, "unsupported_media_type", detail)
 
 
-def _url_parameters(request: Request) -> tuple[dict[str, str], dict[str, str]]:
+def _decode_url(parameters: tuple[str, ...], query: bytes) -> tuple[list[str], dict[str, str]]:
     """Return the decoded parameters of the path and of the query."""
     try:
-        path = {name: unquote(raw, errors="strict") for name, raw in request.path_params.items()}
-        query = request.scope["query_string"].decode()
-        pairs = parse_qsl(query, keep_blank_values=True, errors="strict")
+        path = [unquote(raw, errors="strict") for raw in parameters]
+        pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict") if query else []
     except UnicodeError:
         raise InvalidArgument("the URL must be percent-encoded UTF-8") from None
-    if len(dict(pairs)) < len(pairs):
+    if len(by_name := dict(pairs)) < len(pairs):
         raise InvalidArgument("a query parameter is repeated; give each only once")
-    return path, dict(pairs)
+    return path, by_name
 
 
-async def _first_of(*functions: Callable[[], Awaitable[Any]]) -> Any:
-    """Run functions concurrently until one returns or raises, and do the same."""
-    outcomes: list[Any] = []
-
-    async def run(function: Callable[[], Awaitable[Any]]) -> None:
-        try:
-            outcomes.append(await function())
-        except Exception as error:  # noqa: BLE001 - raised below, outside an exception group
-            outcomes.append(error)
-        nursery.cancel_scope.cancel()
-
-    async with trio.open_nursery() as nursery:
-        for function in functions:
-            nursery.start_soon(run, function)
-    if isinstance(outcomes[0], Exception):
-        raise outcomes[0]
-    return outcomes[0]
+def _encode(result: Any) -> bytes:
+    return b"" if result is None else msgspec.json.encode(with_objects(result)) + b"\n"
 
 
-async def _fail_on_disconnect(request: Request) -> None:
-    await disconnected(request.receive)
-    raise ClientDisconnect
-
-
-async def _fail_on_revocation(revoked: Future[m.Message]) -> None:
-    notice = await revoked.get()
-    assert isinstance(notice, m.Closing)
-    raise AuthError(notice.reason)
+def _header_text(text: str) -> bytes:
+    return " ".join(text.splitlines()).encode("latin-1", "backslashreplace")

@@ -1,36 +1,25 @@
-"""The HTTP server."""
+"""The HTTP listener: accepts connections up to a limit, and runs their TLS handshakes."""
 
 from __future__ import annotations
 
 import logging
-import sys
-from collections.abc import Awaitable, Callable
-from types import SimpleNamespace
-from typing import Any, Final, TypeAlias, cast
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeAlias
 
-import hypercorn.protocol
-import hypercorn.trio.run
 import trio
-from hypercorn.app_wrappers import ASGIWrapper
-from hypercorn.config import Config as HypercornConfig
-from hypercorn.events import Closed, Event, RawData
-from hypercorn.protocol.h11 import H11Protocol
-from hypercorn.trio.tcp_server import TCPServer
-from hypercorn.trio.worker_context import WorkerContext
-from typing_extensions import override
 
-from chronosdb.node.frontends.http.asgi import App
-from chronosdb.node.frontends.http.sending import within_budget
+from chronosdb.node.frontends.http.connection import Connection, IdleConnections, Port
+from chronosdb.node.frontends.http.exchange import App, Remote
+from chronosdb.node.frontends.http.parsing import Unparsable
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.streams import TcpStream, open_listeners
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.streams import BatchListener, Stream, TcpStream, open_listeners
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 
 logger = logging.getLogger(__name__)
 
-#: A client that takes longer to read a response is disconnected.
-_SEND_TIMEOUT_S: Final = 30.0
 _HANDSHAKE_S: Final = 5.0
 #: Eight times the limit on requests in progress.
 _CONNECTIONS_MAX: Final = 32_768
@@ -39,171 +28,79 @@ _TLS_REQUIRED: Final = (
     b"this port requires TLS; use https://\n"
 )
 
-HandOver: TypeAlias = Callable[[trio.SocketStream], Awaitable[bool]]
+#: Passes a new connection to another process, or returns False to have it served here.
+HandOver: TypeAlias = Callable[[TcpStream], Awaitable[bool]]
 
 
-class _Config(HypercornConfig):
-    #: Used instead of Hypercorn's TLS, which cannot reload a certificate.
-    tls: Acceptor | None = None
-    connections = 0
-    #: Passes a new connection to another process, or returns False to have it served here.
-    hand_over: HandOver | None = None
+class Server:
+    """Serves an application on one port."""
 
+    def __init__(
+        self,
+        app: App,
+        tls: Acceptor | None,
+        idle_timeout_ms: int,
+        output: Budget,
+        clock: Clock,
+        *,
+        hand_over: HandOver | None = None,
+    ) -> None:
+        idle = IdleConnections(idle_timeout_ms / 1000)
+        self._port = Port(app, output, idle, clock.system_ms)
+        self._tls = tls
+        self._hand_over = hand_over
+        self._connections = 0
 
-class _HypercornStream:
-    """Presents a connection to Hypercorn as if it were one of trio's socket or SSL streams."""
+    async def listen(
+        self, address: str, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled, and report the bound address through `task_status`.
 
-    def __init__(self, stream: AcceptedStream, transport: TcpStream, *, encrypted: bool) -> None:
-        self.send_all = stream.send_all
-        self.receive_some = stream.receive_some
-        self.send_eof = stream.send_eof
-        self.aclose = stream.aclose
-        self.socket = transport.raw_socket
-        if encrypted:
-            self.do_handshake = stream.handshake
-            self.selected_alpn_protocol = lambda: "http/1.1"
-            self.transport_stream = SimpleNamespace(socket=self.socket)
+        Raises:
+            OSError: the address cannot be bound.
+        """
+        listeners = [BatchListener(one) for one in await open_listeners(*split_address(address))]
+        task_status.started(listeners[0].address)
+        await self.run(listeners)
 
+    async def run(self, listeners: Sequence[trio.abc.Listener[TcpStream]]) -> None:
+        """Serve the connections of some listeners, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._port.idle.run)
+            await trio.serve_listeners(self._admit, list(listeners))
 
-class _Connection(TCPServer):
-    """An HTTP connection that catches and logs unexpected errors instead of raising them.
+    async def serve(self, stream: Stream, scheme: str = "http") -> None:
+        """Serve the requests on a stream. The caller closes it."""
+        remote = Remote(scheme, stream.remote_host(), stream.certificate_name())
+        connection = Connection(self._port, stream, remote)
+        try:
+            return await connection.run()
+        except Unparsable:
+            # Most nodes never need Hypercorn, and save its import.
+            from chronosdb.node.frontends.http import fallback  # noqa: PLC0415
+        return await fallback.serve(connection)
 
-    Hypercorn propagates unexpected errors from a request, which would stop the whole node.
-    """
-
-    _input_ended = False
-
-    async def run(self) -> None:
-        config = cast("_Config", self.config)
-        stream = cast("trio.SocketStream", self.stream)
-        if open_files.is_reserved(stream.socket.fileno(), monitoring=True):
+    async def _admit(self, stream: TcpStream) -> None:
+        if open_files.is_reserved(stream.raw_socket.fileno(), monitoring=True):
             logger.warning("an HTTP connection was refused: too many open files")
             return
-        if config.connections >= _CONNECTIONS_MAX:
-            logger.warning("an HTTP connection was refused: %d are open", config.connections)
+        if self._connections >= _CONNECTIONS_MAX:
+            logger.warning("an HTTP connection was refused: %d are open", self._connections)
             return
-        config.connections += 1
+        self._connections += 1
         try:
-            if config.hand_over is not None and await config.hand_over(stream):
-                return
-            await (super().run() if config.tls is None else self._run_with_tls(config.tls))
+            if self._hand_over is None or not await self._hand_over(stream):
+                await (self._serve_tls(stream, self._tls) if self._tls else self.serve(stream))
+        except* trio.BrokenResourceError:
+            logger.debug("an HTTP connection broke")
         except* Exception as errors:  # noqa: BLE001 - keep serving other clients
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
         finally:
-            config.connections -= 1
-            vars(self).pop("protocol", None)  # It refers back to this connection.
+            self._connections -= 1
 
-    async def _run_with_tls(self, tls: Acceptor) -> None:
-        """Serve requests, with the client certificate's name in their ASGI `state`."""
-        transport = TcpStream(cast("trio.SocketStream", self.stream))
+    async def _serve_tls(self, transport: TcpStream, tls: Acceptor) -> None:
         async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:
-            try:
-                with trio.fail_after(_HANDSHAKE_S):
-                    encrypted = isinstance(await stream.handshake(), TlsStream)
-            except (trio.TooSlowError, trio.BrokenResourceError):
-                return
-            self.stream = cast("Any", _HypercornStream(stream, transport, encrypted=encrypted))
-            self.state = {**self.state, "certificate_name": stream.certificate_name()}
-            await super().run()
-
-    async def _read_data(self) -> None:
-        """Read until the client closes. Hypercorn would then keep the socket until it idles out."""
-        await super()._read_data()
-        self._input_ended = True
-        await self.idle_task.stop()
-
-    async def _idle_timeout(self) -> None:
-        if not self._input_ended:
-            await super()._idle_timeout()
-
-    async def protocol_send(self, event: Event) -> None:
-        """Send response data with a timeout, so that a stalled client cannot block shutdown.
-
-        Hypercorn's own send has no timeout and cannot be cancelled.
-        """
-        if not isinstance(event, RawData):
-            await super().protocol_send(event)
-            return
-        async with self.send_lock:
-            try:
-                with trio.fail_after(_SEND_TIMEOUT_S):
-                    await self.stream.send_all(event.data)
-            except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
-                await trio.aclose_forcefully(self.stream)
-                await self.protocol.handle(Closed())
-
-
-class _Http1(H11Protocol):
-    """HTTP/1.1 that declines `Upgrade: h2c`, which RFC 9113 deprecates."""
-
-    @override
-    async def _check_protocol(self, event: Any) -> None:
-        if event.method == b"PRI":  # A client that speaks HTTP/2 from the start.
-            await super()._check_protocol(event)
-
-
-# Hypercorn has no setting for these classes.
-hypercorn.protocol.H11Protocol = _Http1  # type: ignore[attr-defined]
-hypercorn.trio.run.TCPServer = _Connection  # type: ignore[attr-defined]
-
-
-async def serve(
-    app: App,
-    address: str,
-    tls: Acceptor | None = None,
-    idle_timeout_ms: int | None = None,
-    *,
-    output: Budget | None = None,
-    hand_over: HandOver | None = None,
-    task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
-) -> None:
-    """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
-
-    Raises:
-        OSError: the address cannot be bound.
-    """
-    config = _config(tls, idle_timeout_ms)
-    config.hand_over = hand_over
-    # Bind here so that addresses are interpreted as for the node's other ports.
-    listeners = await open_listeners(*split_address(address))
-    config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
-    app = within_budget(app, output or Budget(), _SEND_TIMEOUT_S)
-    await hypercorn.trio.serve(
-        app,  # type: ignore[arg-type]  # hypercorn's ASGI types are TypedDicts per message
-        config,
-        shutdown_trigger=trio.sleep_forever,
-        task_status=task_status,
-    )
-
-
-async def serve_accepted(
-    app: App,
-    listener: trio.abc.Listener[trio.SocketStream],
-    tls: Acceptor | None,
-    idle_timeout_ms: int,
-    *,
-    output: Budget,
-) -> None:
-    """Serve `app` on connections that another process has accepted, until cancelled."""
-    wrapped = ASGIWrapper(cast("Any", within_budget(app, output, _SEND_TIMEOUT_S)))
-    config = _config(tls, idle_timeout_ms)
-    context = WorkerContext(max_requests=None)
-
-    async def handle(stream: trio.SocketStream) -> None:
-        await _Connection(wrapped, config, context, {}, cast("Any", stream)).run()
-
-    await trio.serve_listeners(handle, [listener])
-
-
-def _config(tls: Acceptor | None, idle_timeout_ms: int | None) -> _Config:
-    config = _Config()
-    config.tls = tls
-    if idle_timeout_ms is not None:
-        config.keep_alive_timeout = idle_timeout_ms / 1000
-    config.h11_max_incomplete_size = 64 * 1024  # A cursor grows with the partition count.
-    # At this count, Hypercorn closes an HTTP/2 connection without sending its open responses.
-    config.keep_alive_max_requests = sys.maxsize
-    config.accesslog = None
-    config.errorlog = None
-    config.graceful_timeout = 0.5
-    return config
+            with trio.move_on_after(_HANDSHAKE_S) as timeout:
+                is_encrypted = isinstance(await stream.handshake(), TlsStream)
+            if not timeout.cancelled_caught:
+                await self.serve(stream, "https" if is_encrypted else "http")

@@ -8,39 +8,39 @@ from functools import partial
 from importlib.resources import files
 from typing import Final
 
-from starlette.requests import Request
-from starlette.responses import Response
-from starlette.routing import Route
-
+from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.wire import topic_settings
 
 _MEDIA_TYPES: Final = {
-    "html": "text/html",
-    "css": "text/css",
-    "js": "text/javascript",
-    "svg": "image/svg+xml",
+    "html": b"text/html; charset=utf-8",
+    "css": b"text/css; charset=utf-8",
+    "js": b"text/javascript; charset=utf-8",
+    "svg": b"image/svg+xml",
 }
 
 
-def routes() -> list[Route]:
-    """Read the files into memory and return a route for each, so that no request names a path."""
+def routes() -> dict[str, App]:
+    """Read the files into memory and return their handlers by path. No request names a file."""
     meanings = {name: one.meaning for name, one in topic_settings.GENERAL.items()}
     stored = (
         _route(file.name, file.read_bytes())
         for file in (files(__name__) / "static").iterdir()
         if file.name.rpartition(".")[2] in _MEDIA_TYPES
     )
-    return [*stored, _route("settings.js", f"export default {json.dumps(meanings)};".encode())]
+    return dict(
+        [*stored, _route("settings.js", f"export default {json.dumps(meanings)};".encode())]
+    )
 
 
-def _route(name: str, body: bytes) -> Route:
-    etag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
+def _route(name: str, body: bytes) -> tuple[str, App]:
+    etag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'.encode()
     path = "/" if name == "index.html" else f"/static/{name}"
-    return Route(path, partial(_serve, body, _MEDIA_TYPES[name.rpartition(".")[2]], etag))
+    return path, partial(_serve, body, _MEDIA_TYPES[name.rpartition(".")[2]], etag)
 
 
-async def _serve(body: bytes, media_type: str, etag: str, request: Request) -> Response:
-    headers = {"etag": etag, "cache-control": "no-cache"}
-    if etag in request.headers.get("if-none-match", ""):
-        return Response(status_code=304, headers=headers)
-    return Response(body, media_type=media_type, headers=headers)
+async def _serve(body: bytes, media_type: bytes, etag: bytes, exchange: Exchange) -> None:
+    headers = {b"etag": etag, b"cache-control": b"no-cache"}
+    if etag in exchange.headers.get(b"if-none-match", b""):
+        await exchange.respond(304, headers)
+    else:
+        await exchange.respond(200, headers | {b"content-type": media_type}, body)

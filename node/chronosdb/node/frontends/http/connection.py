@@ -1,0 +1,203 @@
+"""One HTTP/1.1 connection. Its one task serves the requests in order.
+
+Input arrives through the poller, so a disconnect is noticed while a handler waits, and the requests
+that arrive together run in the same pass of trio and share a commit.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from email.utils import formatdate
+from functools import lru_cache
+from typing import Final, final
+
+import trio
+from typing_extensions import override
+
+from chronosdb.node.frontends.http.exchange import (
+    LINGER_S,
+    App,
+    Disconnected,
+    Exchange,
+    Headers,
+    Remote,
+    encode_head,
+    lists,
+)
+from chronosdb.node.frontends.http.parsing import HeadReader, RequestHead, Unparsable, body_of
+from chronosdb.node.runtime.budget import STEP_BYTES, Budget
+from chronosdb.node.runtime.input_buffer import InputBuffer
+from chronosdb.node.runtime.streams import Stream
+
+#: Released TypeScript clients take any other name for a proxy's.
+_SERVER: Final = b"hypercorn-h11"
+
+
+@final
+class IdleConnections:
+    """Ends the connections that wait too long for a head. A deadline for each would cost more."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        #: Since when each connection has waited, the oldest first.
+        self.since_s = OrderedDict[InputBuffer, float]()
+
+    async def run(self) -> None:
+        """End idle connections until cancelled."""
+        while True:
+            now_s = trio.current_time()
+            due_s = next(iter(self.since_s.values()), now_s) + self.timeout_s
+            if due_s <= now_s:
+                self.since_s.popitem(last=False)[0].end()
+            await trio.sleep_until(due_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Port:
+    """What the connections to one HTTP port share."""
+
+    app: App
+    output: Budget
+    idle: IdleConnections
+    now_ms: Callable[[], int]
+
+
+@final
+class Connection:
+    """The server side of a connection, after any TLS handshake."""
+
+    def __init__(self, port: Port, stream: Stream, remote: Remote) -> None:
+        self.port = port
+        self.stream = stream
+        self.remote = remote
+        self.input = InputBuffer(stream)
+
+    async def run(self) -> None:
+        """Serve requests until the connection is to be closed.
+
+        Raises:
+            Unparsable: the parser has refused the next head, which is still in `input`.
+        """
+        try:
+            while await self._serve_one():
+                if self.input.data:  # A long pipeline must not hold up other connections.
+                    await trio.lowlevel.checkpoint()
+        except Disconnected:
+            return
+        if self.input.data and not self.input.has_ended:
+            await self._linger()
+
+    async def _serve_one(self) -> bool:
+        """Serve the next request, and return whether another may follow."""
+        head = await self._next_head()
+        exchange = _Exchange(self, head)
+        self.input.on_end = exchange.abandon
+        if self.input.has_ended:
+            exchange.abandon()
+        self.input.resume()
+        try:
+            if b"expect" in head.headers and not head.is_old:
+                await exchange.meet_expectation()
+            await self.port.app(exchange)
+            if exchange.has_more_body:
+                await exchange.discard_body()
+        except Disconnected:
+            if not exchange.refusal:
+                raise
+            if not exchange.status:
+                exchange.default_headers = {}
+                await exchange.respond(exchange.refusal, {})
+        finally:
+            self.input.on_end = None
+        is_answered = bool(exchange.status) and not exchange.unsent_bytes
+        return is_answered and not (exchange.is_last or exchange.has_more_body)
+
+    async def _next_head(self) -> RequestHead:
+        buffer = self.input.data
+        waiting = self.port.idle.since_s
+        waiting[self.input] = trio.current_time()
+        try:
+            if not (buffer or await self.input.fill()):
+                raise Disconnected
+            reader = HeadReader()
+            while (head := reader.take(buffer)) is None:
+                if not await self.input.fill():
+                    raise Disconnected
+            return head
+        finally:
+            waiting.pop(self.input, None)
+
+    async def _linger(self) -> None:
+        """Let a client that is still sending read the last response, which a reset could lose."""
+        with trio.move_on_after(LINGER_S):
+            await self.stream.send_eof()
+            while await self.input.fill():
+                self.input.data.clear()
+
+
+@final
+class _Exchange(Exchange):
+    #: The status with which to refuse a malformed body, or 0.
+    refusal = 0
+
+    def __init__(self, connection: Connection, head: RequestHead) -> None:
+        method, target, headers, is_old = head
+        super().__init__(method, target, headers, connection.remote, connection.port.output)
+        self._connection = connection
+        self._body = body_of(headers)
+        self.has_more_body = self._body.has_more
+        #: Whether the connection closes after the response.
+        self.is_last = is_old or lists(headers.get(b"connection", b""), b"close")
+
+    async def meet_expectation(self) -> None:
+        """Ask for the body, if the client waits for that."""
+        if lists(self.headers[b"expect"], b"100-continue"):
+            await self._write_in_steps(self._head(100, {}))
+
+    @override
+    def receive_now(self) -> bytes:
+        source = self._connection.input
+        try:
+            part = self._body.take(source.data)
+        except Unparsable as error:
+            self.refusal = error.status
+            self.is_last = True
+            raise Disconnected from None
+        self.has_more_body = self._body.has_more
+        source.resume()
+        return part
+
+    @override
+    async def receive(self) -> bytes:
+        source = self._connection.input
+        if source.data:
+            await trio.lowlevel.checkpoint()
+        elif not await source.fill():
+            raise Disconnected
+        return self.receive_now()
+
+    @override
+    def _begin_response(self, headers: Headers, body: bytes) -> bytes:
+        if self.is_last:
+            headers[b"connection"] = b"close"
+        data = self._head(self.status, headers) + body
+        return data if len(data) > STEP_BYTES else data[self._connection.stream.send_now(data) :]
+
+    @override
+    async def _write(self, data: bytes) -> None:
+        try:
+            await self._connection.stream.send_all(data)
+        except trio.BrokenResourceError:
+            raise Disconnected from None
+
+    def _head(self, status: int, headers: Headers) -> bytes:
+        headers[b"date"] = _date(self._connection.port.now_ms() // 1000)
+        headers[b"server"] = _SERVER
+        return encode_head(b"HTTP/1.1 %d " % status, headers)
+
+
+@lru_cache(maxsize=1)
+def _date(second: int) -> bytes:
+    return formatdate(second, usegmt=True).encode()

@@ -1,0 +1,171 @@
+"""One request and its response, as the routes see them with any version of HTTP."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
+from typing import Final, NamedTuple, TypeAlias
+
+import trio
+
+from chronosdb.node.api.access import Credentials
+from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
+
+#: A client that takes longer to read a response is disconnected.
+SEND_TIMEOUT_S: Final = 30.0
+#: The time that a client gets to finish a body that nobody reads.
+LINGER_S: Final = 2.0
+#: Responses with these statuses have neither a body nor a length.
+WITHOUT_BODY: Final = frozenset({204, 304})
+_FIRST_COUNTS: Final = frozenset({b"content-type", b"content-encoding", b"content-length"})
+
+#: Header values by lowercase name.
+Headers: TypeAlias = dict[bytes, bytes]
+
+
+class Disconnected(Exception):
+    """The exchange cannot go on: the client has left or stalled, or its body is malformed."""
+
+
+class Remote(NamedTuple):
+    """What a connection knows about its client."""
+
+    scheme: str
+    address: str
+    certificate_name: str | None
+
+
+class Exchange(ABC):
+    """A request whose head has arrived. The server closes the connection unless it is answered."""
+
+    #: Whether `receive` has more to return.
+    has_more_body = True
+    #: The template of the route that serves the request, for metrics; None if another process does.
+    route: str | None = "other"
+    #: The status of the response, once that has begun.
+    status = 0
+    #: The size of the part of the response's body that is still to be sent.
+    unsent_bytes = 0
+
+    def __init__(
+        self, method: str, target: bytes, headers: Headers, remote: Remote, output: Budget
+    ) -> None:
+        self.method = method
+        path, _, self.query = target.partition(b"?")
+        #: The path as it was sent, with its percent-encoding.
+        self.path = path.decode("latin-1")
+        self.headers = headers
+        self.remote = remote
+        #: The headers that the response gets unless it has its own of the same names.
+        self.default_headers: Headers = {}
+        #: For the work that should end when the client disconnects. The server cancels it then.
+        self.scope = trio.CancelScope()
+        self.is_abandoned = False
+        self._output = output
+
+    def header(self, name: bytes) -> str:
+        """Return a request header, given its lowercase name, or "" if it is absent."""
+        return self.headers.get(name, b"").decode("latin-1")
+
+    def credentials(self) -> Credentials:
+        """Return the bearer token, the client certificate's name and the address."""
+        header = self.headers.get(b"authorization", b"").decode(errors="replace")
+        scheme, _, token = header.partition(" ")
+        return Credentials(
+            token if scheme.lower() == "bearer" and token.isprintable() else None,
+            self.remote.certificate_name,
+            self.remote.address,
+        )
+
+    def abandon(self) -> None:
+        """Note that the client has disconnected."""
+        self.is_abandoned = True
+        self.scope.cancel()
+
+    def receive_now(self) -> bytes:
+        """Return the part of the body that is at hand, which may be empty; see `receive`."""
+        return b""
+
+    @abstractmethod
+    async def receive(self) -> bytes:
+        """Wait for the next part of the body, or raise Disconnected."""
+
+    async def discard_body(self) -> None:
+        """Read on for a moment, because closing a socket with unread input can lose the response."""
+        with trio.move_on_after(LINGER_S):
+            while self.has_more_body:
+                await self.receive()
+
+    async def respond(
+        self, status: int, headers: Headers, body: bytes = b"", length: int | None = None
+    ) -> None:
+        """Send the response, or raise Disconnected. With a larger `length`, `send` must follow."""
+        assert not self.status, "a request has one response"
+        self.status = status
+        headers = self.default_headers | headers
+        length = len(body) if length is None else length
+        if status not in WITHOUT_BODY:
+            headers[b"content-length"] = b"%d" % length
+        if self.method == "HEAD":
+            body = b""
+        else:
+            self.unsent_bytes = length
+        if rest := self._begin_response(headers, body):
+            await self._write_in_steps(rest)
+        self.unsent_bytes -= len(body)
+
+    async def send(self, body: bytes) -> None:
+        """Send a further part of the response's body, or raise Disconnected."""
+        await self._write_in_steps(body)
+        self.unsent_bytes -= len(body)
+
+    @abstractmethod
+    def _begin_response(self, headers: Headers, body: bytes) -> bytes:
+        """Do what needs no waiting, and return the bytes that are left for `_write`."""
+
+    @abstractmethod
+    async def _write(self, data: bytes) -> None:
+        """Send bytes to the client."""
+
+    async def _write_in_steps(self, data: bytes) -> None:
+        """Charge output to the node's budget, and give up on a client that does not read it."""
+        with (
+            trio.move_on_after(SEND_TIMEOUT_S) as scope,
+            closing(Share(self._output, scope.cancel)) as share,
+        ):
+            share.resize(len(data))
+            for start in range(0, len(data), STEP_BYTES):
+                await self._write(data[start : start + STEP_BYTES])
+                share.progressed()
+            return
+        raise Disconnected
+
+
+#: Answers a request, or raises Disconnected.
+App: TypeAlias = Callable[[Exchange], Awaitable[None]]
+
+
+def headers_of(fields: Iterable[tuple[bytes, bytes]]) -> Headers:
+    """Index header fields. Repeated ones are joined, unless they can have only one value."""
+    headers: Headers = {}
+    for field, value in fields:
+        name = field.lower()
+        if name not in headers or name == b"authorization":
+            headers[name] = value.rstrip()
+        elif name not in _FIRST_COUNTS:
+            headers[name] += b", " + value.rstrip()
+    return headers
+
+
+def lists(value: bytes, token: bytes) -> bool:
+    """Tell whether a header such as `Connection` has a lowercase token among its items."""
+    return token in map(bytes.strip, value.lower().split(b","))
+
+
+def encode_head(first_line: bytes, headers: Headers) -> bytes:
+    """Return the head of an HTTP/1.1 message, or raise ValueError if a value would add a line."""
+    head = b"\r\n".join([first_line, *map(b": ".join, headers.items()), b"\r\n"])
+    if not head.count(b"\n") == head.count(b"\r") == len(headers) + 2:
+        raise ValueError("a header contains a line break")
+    return head

@@ -1,0 +1,208 @@
+"""Serves, with Hypercorn, the rest of a connection whose next head httptools has refused.
+
+That is HTTP/2, and the loose HTTP/1.1 that releases have accepted: bare line feeds, folded headers,
+and methods in lowercase. Hypercorn also answers malformed heads. It takes far more CPU time.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, Final, TypeAlias, cast, final
+
+import h11
+import hypercorn.protocol
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.events import Closed, Event, RawData
+from hypercorn.protocol.h11 import H11Protocol
+from hypercorn.trio.tcp_server import TCPServer
+from hypercorn.trio.worker_context import WorkerContext
+from typing_extensions import override
+
+from chronosdb.node.frontends.http.connection import Connection
+from chronosdb.node.frontends.http.exchange import (
+    SEND_TIMEOUT_S,
+    App,
+    Disconnected,
+    Exchange,
+    Headers,
+    Remote,
+    headers_of,
+)
+from chronosdb.node.frontends.http.parsing import MAX_HEAD_BYTES
+from chronosdb.node.runtime.budget import Budget
+
+_Message: TypeAlias = dict[str, Any]
+_Receive: TypeAlias = Callable[[], Awaitable[_Message]]
+_Send: TypeAlias = Callable[[_Message], Awaitable[None]]
+
+#: Hypercorn asks a socket for its addresses. The application takes them from `Remote` instead.
+_NO_SOCKET: Final = SimpleNamespace(family=None, getpeername=tuple, getsockname=tuple)
+
+
+async def serve(connection: Connection) -> None:
+    """Serve a connection to its end, beginning with the input that it has buffered."""
+    port = connection.port
+    config = Config()
+    config.keep_alive_timeout = port.idle.timeout_s
+    config.h11_max_incomplete_size = MAX_HEAD_BYTES
+    # At this count, Hypercorn closes an HTTP/2 connection without sending its open responses.
+    config.keep_alive_max_requests = sys.maxsize
+    config.accesslog = None
+    config.errorlog = None
+    app = ASGIWrapper(cast("Any", partial(serve_asgi, port.app, connection.remote, port.output)))
+    stream = cast("Any", _HypercornStream(connection))
+    server = _Server(app, config, WorkerContext(max_requests=None), {}, stream)
+    try:
+        await server.run()
+    except* h11.LocalProtocolError:
+        pass  # Hypercorn has refused later input of the client, and closed, while a handler ran.
+    finally:
+        vars(server).pop("protocol", None)  # It refers back to the server.
+
+
+async def serve_asgi(  # noqa: PLR0917 - the last three are ASGI's
+    app: App, remote: Remote, output: Budget, scope: _Message, receive: _Receive, send: _Send
+) -> None:
+    """Serve one request that arrives through ASGI."""
+    if scope["type"] != "http":
+        await send({"type": "websocket.close"})  # Refuses the handshake with status 403.
+        return
+    exchange = _Exchange(scope, send, remote, output)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(exchange.pass_input, receive)
+        with suppress(Disconnected):
+            if exchange.headers.keys() >= {b"content-length", b"transfer-encoding"}:
+                # A proxy may have chosen the other of the two, and see other requests than we do.
+                await exchange.respond(400, {b"connection": b"close"})
+            else:
+                await app(exchange)
+            await exchange.finish()
+        nursery.cancel_scope.cancel()
+
+
+@final
+class _Exchange(Exchange):
+    def __init__(self, scope: _Message, send: _Send, remote: Remote, output: Budget) -> None:
+        target = scope["raw_path"] + b"?" + scope["query_string"]
+        super().__init__(scope["method"], target, headers_of(scope["headers"]), remote, output)
+        self._send = send
+        self._to_body, self._body = trio.open_memory_channel[_Message](0)
+        #: The message that begins the response, until it is sent.
+        self._start: _Message | None = None
+
+    async def pass_input(self, receive: _Receive) -> None:
+        """Pass the body on to `self.receive`, and then watch for a disconnect."""
+        with self._to_body:
+            while (message := await receive())["type"] == "http.request":
+                with suppress(trio.BrokenResourceError):
+                    await self._to_body.send(message)
+        self.abandon()
+
+    async def finish(self) -> None:
+        """End the response, if it is complete. Otherwise Hypercorn closes the connection."""
+        await self._write(b"")
+        await self.discard_body()
+        # Hypercorn would wait forever to end a response while its queue of input is full.
+        self._body.close()
+        if self.status and not self.unsent_bytes:
+            await self._send({"type": "http.response.body"})
+
+    @override
+    async def receive(self) -> bytes:
+        try:
+            message = await self._body.receive()
+        except trio.EndOfChannel:
+            raise Disconnected from None
+        self.has_more_body = message.get("more_body", False)
+        return bytes(message.get("body", b""))
+
+    @override
+    def _begin_response(self, headers: Headers, body: bytes) -> bytes:
+        fields = list(headers.items())
+        self._start = {"type": "http.response.start", "status": self.status, "headers": fields}
+        return body
+
+    @override
+    async def _write(self, data: bytes) -> None:
+        start, self._start = self._start, None
+        if start is not None:
+            await self._send(start)
+        if data:
+            await self._send({"type": "http.response.body", "body": data, "more_body": True})
+
+
+@final
+class _HypercornStream:
+    """Presents a connection to Hypercorn as if it were one of trio's socket streams."""
+
+    socket = _NO_SOCKET
+
+    def __init__(self, connection: Connection) -> None:
+        self._input = connection.input
+        self._stream = connection.stream
+        self.send_all = connection.stream.send_all
+        self.send_eof = connection.stream.send_eof
+
+    async def receive_some(self, max_bytes: int) -> bytes:
+        if not self._input.data:
+            await self._input.fill()
+        return self._input.take(max_bytes)
+
+    async def aclose(self) -> None:
+        self._input.data.clear()
+        self._input.end()
+        await self._stream.aclose()
+
+
+class _Server(TCPServer):
+    _input_ended = False
+
+    async def _read_data(self) -> None:
+        """Read until the client closes. Hypercorn would then keep the socket until it idles out."""
+        await super()._read_data()
+        self._input_ended = True
+        await self.idle_task.stop()
+
+    async def _idle_timeout(self) -> None:
+        if not self._input_ended:
+            await super()._idle_timeout()
+
+    async def protocol_send(self, event: Event) -> None:
+        """Send response data with a timeout, so that a stalled client cannot block shutdown.
+
+        Hypercorn's own send has no timeout and cannot be cancelled.
+        """
+        if not isinstance(event, RawData):
+            await super().protocol_send(event)
+            return
+        async with self.send_lock:
+            try:
+                with trio.fail_after(SEND_TIMEOUT_S):
+                    await self.stream.send_all(event.data)
+            except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
+                await trio.aclose_forcefully(self.stream)
+                await self.protocol.handle(Closed())
+
+
+class _Http1(H11Protocol):
+    """HTTP/1.1 that declines `Upgrade: h2c`, which RFC 9113 deprecates."""
+
+    @override
+    async def _check_protocol(self, event: Any) -> None:
+        if event.method == b"PRI":  # A client that speaks HTTP/2 from the start.
+            await super()._check_protocol(event)
+
+    @override
+    async def _send_error_response(self, status_code: int) -> None:
+        # h11 has 501 for any odd `Transfer-Encoding`, but the body's end is unknown then.
+        await super()._send_error_response(400 if status_code == 501 else status_code)
+
+
+# Hypercorn has no setting for this class.
+hypercorn.protocol.H11Protocol = _Http1  # type: ignore[attr-defined]
