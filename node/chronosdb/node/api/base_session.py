@@ -133,7 +133,8 @@ class BaseSession:
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
         self.policy.close()
-        self._backend.consumers.leave(*self._subscriptions.values())
+        if self._subscriptions:
+            self._backend.consumers.leave(*self._subscriptions.values())
         for subscription in self._subscriptions.values():
             self._tally.remove(subscription.id)
         self._subscriptions.clear()

@@ -19,6 +19,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.events import STATES, states_of
+from chronosdb.wire.single import single_event
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 _GET_MANY_BYTES: Final = 1024 * 1024
@@ -51,8 +52,9 @@ def serve(router: Router) -> None:
 
 
 async def _publish(partition: Partition, request: ForwardPublish) -> m.Published:
+    batch = single_event(request.batch) or EventBatch(request.batch)
     placement: Placement = await await_callback_in_time(
-        partial(partition.publish, EventBatch(request.batch), acks=request.acks)
+        partial(partition.publish, batch, acks=request.acks)
     )
     return encode_placement(placement)
 

@@ -141,8 +141,10 @@ class Broker:
         Raises:
             NotFound: the object is not in the latest metadata either.
         """
-        with suppress(NotFound):
+        try:
             return find()
+        except NotFound:
+            pass
         if not self._standalone:
             await self._metadata.read()
         return find()

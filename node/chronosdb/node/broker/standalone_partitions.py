@@ -133,6 +133,8 @@ class StandalonePartitions(PartitionManager):
 
     @override
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
+        if (info.id, index) in self._partitions:
+            return ()
         indices = (
             range(info.partitions) if index is None else range(info.partitions)[index : index + 1]
         )

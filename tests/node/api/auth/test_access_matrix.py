@@ -34,6 +34,7 @@ CALLS = {
     "reschedule": ("change topic", ("t", 0, b"a", 1)),
     "reschedule_where": ("change topic", (RescheduleWhere("t", 0, 0, 1, None, None, 1, 1),)),
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
+    "count_partitions": ("describe topic", ("t",)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
     "watch_leases": ("consume group", (WatchLeases("t", "g", m.WorkerInfo("c", "m", "h", 1), 0),)),

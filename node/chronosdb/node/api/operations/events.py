@@ -58,7 +58,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
     ) -> events.PublishResult:
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
-        checked = self._admit_batch(batch)
+        checked = self._admit(batch)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
         return events.PublishResult.of(await self._router.call(request), checked.count)
 
@@ -353,9 +353,7 @@ class EventOperations(BaseSession):
         `target` is the topic, the partition and the expected partition count. A plain publish has
         an empty `token`.
         """
-        if (single := single_event(blob)) is not None:
-            self.policy.charge(1)
-        batch = single or self._admit_batch(blob)
+        batch = self._admit(blob)
         try:
             leader = self._broker.partition(*target)
         except Overloaded:
@@ -389,6 +387,13 @@ class EventOperations(BaseSession):
             )
         except (ChronosError, WalError) as error:
             done(client_error(error))
+
+    def _admit(self, blob: bytes | memoryview) -> EventBatch | SingleEvent:
+        """Like `_admit_batch`, but cheaper for one small event."""
+        if (single := single_event(blob)) is None:
+            return self._admit_batch(blob)
+        self.policy.charge(1)
+        return single
 
     def _admit_batch(self, blob: bytes | memoryview) -> EventBatch:
         """Validate a batch, and count its events against the user's publish rate."""

@@ -40,6 +40,11 @@ class TopicOperations(BaseSession):
             await self._broker.lookup(partial(self._broker.topic, name))
         return self._topic_reply(self._broker.topic(name))
 
+    @operation(Action.DESCRIBE, on_named_topic, m.DescribeTopic)
+    async def count_partitions(self, name: str) -> int:
+        """Return a topic's partition count, which is all that routing needs of its description."""
+        return (await self._broker.lookup(partial(self._broker.topic, name))).partitions
+
     @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic)
     async def create_topic(
         self, name: str, partitions: int, settings: dict[str, int]

@@ -75,12 +75,11 @@ class Call:
         return self.partition_count > before
 
     async def _count(self) -> None:
-        reply = await self.retry(self.session.describe_topic, self._topic)
-        self.partition_count = reply.topic.partitions
+        self.partition_count = await self.retry(self.session.count_partitions, self._topic)
 
     async def routed(self, action: Action, topic: str, work: Callable[[range], Awaitable[T]]) -> T:
         """Call `work` with a topic's partitions, and again if a leader knows of another count."""
-        backoff = Backoff(0.02, 0.5)
+        backoff = None
         while True:
             try:
                 return await work(await self.partitions(action, topic))
@@ -91,13 +90,13 @@ class Call:
                     raise Overloaded(
                         f"the partition count of topic {topic!r} has just changed; try again"
                     ) from None
-            await trio.sleep(backoff.next_s())
+            backoff = await _pause(backoff)
 
     async def retry(
         self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run an idempotent operation, and repeat it after temporary errors such as a failover."""
-        backoff = Backoff(0.02, 0.5)
+        backoff = None
         while True:
             try:
                 return await operation(*args, **kwargs)
@@ -105,15 +104,25 @@ class Call:
                 if not (error.retryable and self.has_time):
                     raise
                 drop_frames(error)
-            await trio.sleep(backoff.next_s())
+            backoff = await _pause(backoff)
+
+
+async def _pause(backoff: Backoff | None) -> Backoff:
+    """Wait before another try. Most requests need none, and so no `Backoff`."""
+    backoff = backoff or Backoff(0.02, 0.5)
+    await trio.sleep(backoff.next_s())
+    return backoff
 
 
 async def each(partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
     """Run a function on partitions, and return the results in partition order; see `run_each`."""
+    ordered = sorted(partitions)
+    if len(ordered) == 1:
+        return [await run(ordered[0])]
     results: dict[int, T] = {}
 
     async def collect(partition: int) -> None:
         results[partition] = await run(partition)
 
-    await run_each(sorted(partitions), collect, _CONCURRENT_PARTITIONS)
+    await run_each(ordered, collect, _CONCURRENT_PARTITIONS)
     return [results[partition] for partition in sorted(results)]

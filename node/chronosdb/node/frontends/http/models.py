@@ -164,10 +164,14 @@ class Affected(Output):
 
 def one_of(**fields: Any) -> Any:
     """Return the only argument that is not None, if any; raise InvalidArgument for several."""
-    given = [name for name, value in fields.items() if value is not None]
-    if len(given) > 1:
-        raise InvalidArgument(f"give only one of {' and '.join(given)}")
-    return fields[given[0]] if given else None
+    found = None
+    for value in fields.values():
+        if value is not None:
+            if found is not None:
+                given = [name for name, one in fields.items() if one is not None]
+                raise InvalidArgument(f"give only one of {' and '.join(given)}")
+            found = value
+    return found
 
 
 def as_text(value: str | int | None) -> str | None:

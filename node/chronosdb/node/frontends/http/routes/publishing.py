@@ -44,6 +44,7 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
+from chronosdb.wire.single import encode_single
 from chronosdb.wire.unreadable import UNREADABLE, json_problem
 
 routes: Final = Routes("Events")
@@ -278,7 +279,11 @@ class _Publication:
         call = self._call
         some = [self._items[i] for i in indices]
         send = _operation(call, some, self._began_ms)
-        batch = encode_batch([item.row for item in some])
+        batch = (
+            encode_single(some[0].row)
+            if len(some) == 1
+            else encode_batch([item.row for item in some])
+        )
         acks = check_acks(some[0].acks)
         count = call.partition_count
         attempt = partial(send, self._topic, partition, batch, acks=acks, partitions=count)
@@ -361,7 +366,7 @@ def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
     first = nbytes = 0
     for n, index in enumerate(indices):
         row = items[index].row
-        differs = _kind(items[index]) != _kind(items[indices[first]])
+        differs = n > first and _kind(items[index]) != _kind(items[indices[first]])
         size = len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
         if differs or (nbytes and nbytes + size > _BATCH_BYTES):
             yield indices[first:n]
