@@ -67,7 +67,7 @@ class Pull(Message, frozen=True, array_like=True, tag=240):
 
 
 class Pulled(Message, frozen=True, array_like=True, tag=241):
-    """The leased events, and whether more are ready."""
+    """The leased events or, after a wait, whether some are ready."""
 
     frames: list[m.Deliver | m.DeliverSuspects]
     ready: bool

@@ -7,7 +7,7 @@ cooperative client, the timeout stands for a crash, to which the rules in `sched
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Self
 
 import trio
 
@@ -32,6 +32,8 @@ _FIRST_READ_S: Final = 1.0
 _NEXT_READ_S: Final = 0.01
 #: The pause after a turn that gave nothing, because the group waits for its rate or for a read.
 _RETRY_S: Final = 0.001
+#: After a pull of more events, the group's next one waits until other tasks have run.
+_LARGE_PULL: Final = 32
 
 
 class PullMember:
@@ -55,6 +57,15 @@ class PullMember:
         self._watches: dict[str, trio.CancelScope] = {}
         self._turn = 0
         self._history = PullHistory()
+
+    def __enter__(self) -> Self:
+        """Count a request as a user of the member."""
+        self.users += 1
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.users -= 1
+        self.used_s = trio.current_time()
 
     @property
     def has_leases(self) -> bool:
@@ -95,33 +106,63 @@ class PullMember:
         """Take back the events of a lost response, and lease some of those that are ready now."""
         member = self.subscription
         worker = request.worker
-        async with self._taking:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if self._taking.locked():
+            await self._taking.acquire()
+        else:
+            self._taking.acquire_nowait()
+        frames = self._frames
+        try:
             if worker and request.serial:
                 self._requeue_lost(worker, self._history.begin(worker, request.serial))
             member.forget_ended()
             member.credits = request.limit
             member.puller = worker
-            frames = self._frames
             member.cooperative = request.cooperative
             try:
-                with trio.move_on_after(_FIRST_READ_S) as scope:
-                    while member.credits and self._has_room() and (ready := self.ready()):
-                        self._turn += 1  # Take turns, so that no partition starves the others.
-                        ready[self._turn % len(ready)].deliveries.group(self._group).host.wake()
-                        taken = len(frames)
-                        with trio.move_on_after(_NEXT_READ_S):
-                            await self._waiters.park()
-                        if len(frames) == taken:
-                            await trio.sleep(_RETRY_S)
-                        if frames:
-                            scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
+                if request.limit and self._take_at_hand():
+                    await self._take_when_read()
             finally:
+                is_large = request.limit - member.credits > _LARGE_PULL or not self._has_room()
                 member.credits = 0
                 member.cooperative = False
                 self._frames = []
                 if worker and request.serial:
                     self._history.record(worker, frames)
+            if is_large:
+                await trio.lowlevel.cancel_shielded_checkpoint()
+        finally:
+            self._taking.release()
         return frames
+
+    def _take_at_hand(self) -> bool:
+        """Lease the events that are in memory, and tell whether to wait for further ready ones."""
+        member = self.subscription
+        partitions = list(member.partitions)
+        for _ in partitions:
+            self._turn += 1  # Take turns, so that no partition starves the others.
+            deliveries = partitions[self._turn % len(partitions)].deliveries
+            if deliveries.has_work(self._group):
+                deliveries.serve_now(deliveries.group(self._group))
+                if not (member.credits and self._has_room()):
+                    return False
+                if deliveries.has_work(self._group):
+                    return True  # Going on would starve a partition whose events must be read.
+        return False
+
+    async def _take_when_read(self) -> None:
+        frames = self._frames
+        with trio.move_on_after(_NEXT_READ_S if frames else _FIRST_READ_S) as scope:
+            while self.subscription.credits and self._has_room() and (ready := self.ready()):
+                self._turn += 1
+                ready[self._turn % len(ready)].deliveries.group(self._group).host.wake()
+                taken = len(frames)
+                with trio.move_on_after(_NEXT_READ_S):
+                    await self._waiters.park()
+                if len(frames) == taken:
+                    await trio.sleep(_RETRY_S)
+                if frames:
+                    scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
 
     def _requeue_lost(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
         member = self.subscription

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -43,6 +43,8 @@ from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
+
+R = TypeVar("R", bound=m.Message)
 
 #: A wait is renewed this often, which also notices new leaders.
 _WATCH_MS: Final = 1000
@@ -128,7 +130,7 @@ class Puller:
         leader = self._router.leader(request.topic, request.partition)
         if not request.counts and leader != self._fanout.me:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
-        return await self._router.request(leader, request, LeasesLost, PULL)
+        return await self._request(leader, request, LeasesLost)
 
     async def extend(self, request: ExtendLeases) -> dict[int, LeasesLost]:
         """Send each leader one request for all its partitions, and return their results.
@@ -152,7 +154,7 @@ class Puller:
             part = replace(request, leases={index: request.leases[index] for index in led[node]})
             try:
                 with trio.move_on_after(request.wait_ms / 1000):
-                    answer = await self._router.request(node, part, LeasesExtended, PULL)
+                    answer = await self._request(node, part, LeasesExtended)
                     results.update(answer.partitions)
             except ChronosError as error:
                 if not error.retryable:
@@ -162,13 +164,19 @@ class Puller:
         await (ask(*led) if len(led) == 1 else run_each(led, ask, len(led)))
         return results
 
+    def _request(self, node: str, message: m.Message, response: type[R]) -> Awaitable[R]:
+        """Ask a leader. Only other nodes have a limit on concurrent requests."""
+        if node == self._fanout.me:
+            return self._fanout.request(node, message, response)
+        return self._router.request(node, message, response, PULL)
+
     async def _requeue_lost(self, request: Pull) -> None:
         """Tell every leader of a lost response. One that fails is left to the ack timeout."""
         leaders = self._leaders(request.topic)
 
         async def tell(node: str) -> None:
             with suppress(ChronosError):
-                await self._router.request(node, request, Pulled, PULL)
+                await self._request(node, request, Pulled)
 
         async with trio.open_nursery() as nursery:
             for node in leaders:
@@ -211,6 +219,8 @@ class Puller:
         nodes = self._router.leaders(topic)
         if not nodes:
             raise Overloaded(f"topic {topic!r} has no leader now; try again")
+        if len(nodes) == 1:
+            return list(nodes)
         return sorted(sorted(nodes), key=lambda _: self._random.random())
 
     async def _take(
@@ -231,7 +241,7 @@ class Puller:
                 break
             try:
                 part = replace(request, limit=limit)
-                frames += (await self._router.request(node, part, Pulled, PULL)).frames
+                frames += (await self._request(node, part, Pulled)).frames
                 failures.pop(node, None)
             except ChronosError as error:
                 failures[node] = error
@@ -261,12 +271,18 @@ class Puller:
                     failures.pop(node, None)
                     if answer.ready:
                         ready.append(node)
-                        nursery.cancel_scope.cancel()
+                        return
                 # However many groups wait, their polls add up to a bounded rate.
                 await trio.sleep(_POLL_S * max(len(self._watching) / WATCHES_MAX, 1))
 
-        async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.relative_deadline = _WATCH_MS / 1000
-            for node in leaders:
-                nursery.start_soon(ask, node)
+        async def ask_until_any(node: str) -> None:
+            await ask(node)
+            scope.cancel()
+
+        with trio.move_on_after(_WATCH_MS / 1000) as scope:
+            await (
+                ask(*leaders)
+                if len(leaders) == 1
+                else run_each(leaders, ask_until_any, len(leaders))
+            )
         return ready

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from functools import partial
 from typing import Final, get_args
 
@@ -80,28 +79,27 @@ class PullServer:
     async def _pull(self, node: str, request: Pull) -> Pulled:
         self._check_lease()
         key = (request.topic, request.group)
-        frames = []
-        async with self._member(key, request.mode or "shared", request.start) as member:
+        with await self._member(key, request.mode or "shared", request.start) as member:
             if request.limit or request.serial:
-                frames = await member.take(request)
-            elif node == self._me or self._watches[node] < WATCHES_MAX:
+                return Pulled(await member.take(request), ready=False)
+            if node == self._me or self._watches[node] < WATCHES_MAX:
                 self._watches[node] += 1
                 try:
                     await member.watch(node, request.wait_ms / 1000)
                 finally:
                     self._watches[node] -= 1
-            return Pulled(frames, ready=bool(member.ready()))
+            return Pulled([], ready=bool(member.ready()))
 
     async def _settle(self, _node: str, request: SettleLeases) -> LeasesLost:
         key = (request.topic, request.group)
-        async with self._member(key, await self._mode(key), "earliest") as member:
+        with await self._member(key, await self._mode(key), "earliest") as member:
             leader = self._broker.partition(request.topic, request.partition)
             return await member.settle(leader, request)
 
     async def _extend(self, _node: str, request: ExtendLeases) -> LeasesExtended:
         key = (request.topic, request.group)
         results = {}
-        async with self._member(key, await self._mode(key), "earliest") as member:
+        with await self._member(key, await self._mode(key), "earliest") as member:
             for index, leases in request.leases.items():
                 find = partial(self._broker.partition, request.topic, index)
                 try:
@@ -127,13 +125,20 @@ class PullServer:
         group = await self._broker.lookup(partial(self._broker.group, *key))
         return pull_mode(key[1], group.mode)
 
-    @asynccontextmanager
-    async def _member(
-        self, key: GroupKey, mode: str, start: str | int
-    ) -> AsyncIterator[PullMember]:
+    def _current(self, key: GroupKey) -> PullMember | None:
+        member = self._members.get(key)
+        return (
+            member
+            if member and member.subscription.joined and not member.subscription.gone
+            else None
+        )
+
+    async def _member(self, key: GroupKey, mode: str, start: str | int) -> PullMember:
+        """Return the group's member, which joins first if necessary."""
+        if member := self._current(key):
+            return member
         async with self._joining.exclusive(key):
-            member = self._members.get(key)
-            if member is None or member.subscription.gone or not member.subscription.joined:
+            if (member := self._current(key)) is None:
                 await self._broker.lookup(partial(self._broker.topic, key[0]))
                 request = m.Subscribe(NO_REQUEST, 0, *key, mode, start, 0, _MEMBER)
                 member = PullMember(
@@ -142,12 +147,7 @@ class PullServer:
                 await self._consumers.join(member.subscription, lambda _error: None)
                 self._members[key] = member
                 self._joined.set()
-        member.users += 1
-        try:
-            yield member
-        finally:
-            member.users -= 1
-            member.used_s = trio.current_time()
+        return member
 
 
 def pull_mode(group: str, mode: str) -> PullMode:

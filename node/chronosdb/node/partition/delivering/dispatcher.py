@@ -150,7 +150,7 @@ class Dispatcher:
             events,
             counters,
             spawn=partial(self._spawn, self.wake),
-            turn=self._serve_now,
+            turn=self.serve_now,
             expirer=Expirer(env.clock, agenda, self.opened_group),
             holds=self.holds,
         )
@@ -227,8 +227,8 @@ class Dispatcher:
             self._woken[name] = None
             self._agenda.soon(self._turn)
 
-    def _serve_now(self, group: Group) -> None:
-        """Serve a group at once, ahead of the others. Its gate calls this to admit it."""
+    def serve_now(self, group: Group) -> None:
+        """Serve a group at once, ahead of the others: when its gate admits it, or for a pull."""
         self._woken[group.name] = None
         self._woken.move_to_end(group.name, last=False)
         self._serve_woken()
