@@ -6,9 +6,24 @@ creation order, so inserts go to the end of the node's id index.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from chronosdb.client.runtime.seams import Seams
 
 _RANDOM_BYTES = 10
+
+
+def new_ids(now_ms: int, random_bytes: Callable[[int], bytes], count: int) -> list[str]:
+    """Return `count` consecutive ids, for a caller that keeps no generator."""
+    return _texts(_first(now_ms, random_bytes), count)
+
+
+def _first(now_ms: int, random_bytes: Callable[[int], bytes]) -> int:
+    return now_ms << 8 * _RANDOM_BYTES | int.from_bytes(random_bytes(_RANDOM_BYTES), "big")
+
+
+def _texts(first: int, count: int) -> list[str]:
+    return [f"{value:032x}" for value in range(first, first + count)]
 
 
 class IdGenerator:
@@ -25,14 +40,13 @@ class IdGenerator:
 
     def take(self, count: int) -> list[str]:
         """Return `count` new consecutive ids."""
-        random = int.from_bytes(self._seams.random_bytes(_RANDOM_BYTES), "big")
-        first = self._seams.now_ms() << 8 * _RANDOM_BYTES | random
+        first = _first(self._seams.now_ms(), self._seams.random_bytes)
         try:  # noqa: SIM105 - `suppress` is slower
             first = max(first, self._next.pop())
         except IndexError:
             pass
         self._next = [first + count]
-        return [f"{value:032x}" for value in range(first, first + count)]
+        return _texts(first, count)
 
     def token(self) -> bytes:
         """Return 16 unique bytes that identify a request across its retries."""

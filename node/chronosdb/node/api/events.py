@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
 import numpy as np
+from msgspec import Struct
 
 from chronosdb.node.broker.router import Router, await_callback_in_time
 from chronosdb.node.partition.partition import Found, Partition
@@ -25,8 +25,7 @@ NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 _GET_MANY_BYTES: Final = 1024 * 1024
 
 
-@dataclass(frozen=True, slots=True)
-class PublishResult:
+class PublishResult(Struct, frozen=True):
     """The offset of each event of a batch, and whether the event had already been stored."""
 
     offsets: list[int]

@@ -19,7 +19,8 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -62,6 +63,7 @@ LOANS: Final = Traffic(32, per_node=True)
 
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
+_TIMEOUTS: Final = trio.lowlevel.RunVar[Timeouts | None]("partition timeouts")
 
 
 class Routable(Protocol[R_co]):
@@ -284,9 +286,26 @@ async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], 
     Raises:
         Timeout: the request may still complete later.
     """
-    with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
-        return await await_callback(submit)
-    raise timeout_error()
+    if (timeouts := _TIMEOUTS.get(None)) is None:
+        _TIMEOUTS.set(timeouts := Timeouts(RESPONSE_TIMEOUT_MS / 1000))
+    outcomes: list[T | ChronosError] = []
+    ended = Signal()
+
+    def done(outcome: T | ChronosError) -> None:
+        outcomes.append(outcome)
+        ended.set()
+
+    submit(done)
+    timeouts.start(ended.set)
+    try:
+        await ended.wait()
+    finally:
+        timeouts.stop(ended.set)
+    if not outcomes:
+        raise timeout_error()
+    if isinstance(outcomes[0], ChronosError):
+        raise cast("ChronosError", outcomes.pop())  # Its traceback refers to this frame.
+    return outcomes[0]
 
 
 def timeout_error() -> Timeout:

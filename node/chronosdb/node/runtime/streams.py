@@ -30,7 +30,7 @@ _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
 _ACCEPT_BATCH = 32
 _UNSENT_BYTES = 16 * 1024
-#: The errors of accept(2) that concern the listener. Trio pauses after the first four.
+#: The errors of accept(2) that concern the listener, and not one connection.
 _LISTENER_ERRORS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EBADF, errno.EINVAL}
 )
@@ -270,12 +270,16 @@ class TcpStream(Stream):
 
     @override
     async def aclose(self) -> None:
+        self.close()
+        await trio.lowlevel.checkpoint()
+
+    def close(self) -> None:
+        """Close the connection without a checkpoint."""
         if self._socket.fileno() != -1:
             if self._poller is not None:
                 self._poller.forget(self._socket.fileno())
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
-        await trio.lowlevel.checkpoint()
 
     def _open_fd(self) -> int:
         """Return the socket's descriptor, or raise ClosedResourceError if the socket is closed.

@@ -44,20 +44,23 @@ class Call:
         #: The header `chronos-warning` of a successful response, unless it is empty.
         self.warning = ""
         self._name = name
+        self._checked: tuple[Action, str, str] | None = None
         #: The topic whose `partitions` were last asked for, and their count.
         self._topic = ""
         self.partition_count = 0
-        self.began_s = trio.current_time()
+        self._finish_at_s = trio.current_time() + _WORK_S
 
     @property
     def has_time(self) -> bool:
         """Whether the request may start more work."""
-        return trio.current_time() < self.began_s + _WORK_S
+        return trio.current_time() < self._finish_at_s
 
     def require(self, action: Action, topic: str, group: str = "") -> None:
         """Check a permission before any work, so that an error names the grant that is needed."""
-        need = Permission(action, Resource(Kind.GROUP if group else Kind.TOPIC, topic, group))
-        self.session.policy.authorize(self.session.principal, self._name, (need,))
+        if (action, topic, group) != self._checked:
+            need = Permission(action, Resource(Kind.GROUP if group else Kind.TOPIC, topic, group))
+            self.session.policy.authorize(self.session.principal, self._name, (need,))
+            self._checked = action, topic, group
 
     async def partitions(self, action: Action, topic: str) -> range:
         """Return the partition numbers of a topic on which the caller is about to act."""

@@ -6,7 +6,6 @@ that arrive together run in the same pass of trio and share a commit.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from email.utils import formatdate
@@ -30,28 +29,10 @@ from chronosdb.node.frontends.http.parsing import HeadReader, RequestHead, Unpar
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget
 from chronosdb.node.runtime.input_buffer import InputBuffer
 from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.timeouts import Timeouts
 
 #: Released TypeScript clients take any other name for a proxy's.
 _SERVER: Final = b"hypercorn-h11"
-
-
-@final
-class IdleConnections:
-    """Ends the connections that wait too long for a head. A deadline for each would cost more."""
-
-    def __init__(self, timeout_s: float) -> None:
-        self.timeout_s = timeout_s
-        #: Since when each connection has waited, the oldest first.
-        self.since_s = OrderedDict[InputBuffer, float]()
-
-    async def run(self) -> None:
-        """End idle connections until cancelled."""
-        while True:
-            now_s = trio.current_time()
-            due_s = next(iter(self.since_s.values()), now_s) + self.timeout_s
-            if due_s <= now_s:
-                self.since_s.popitem(last=False)[0].end()
-            await trio.sleep_until(due_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +41,8 @@ class Port:
 
     app: App
     output: Budget
-    idle: IdleConnections
+    #: Limits the wait for the next head.
+    idle: Timeouts
     now_ms: Callable[[], int]
 
 
@@ -116,8 +98,7 @@ class Connection:
 
     async def _next_head(self) -> RequestHead:
         buffer = self.input.data
-        waiting = self.port.idle.since_s
-        waiting[self.input] = trio.current_time()
+        self.port.idle.start(self.input.end)
         try:
             if not (buffer or await self.input.fill()):
                 raise Disconnected
@@ -127,7 +108,7 @@ class Connection:
                     raise Disconnected
             return head
         finally:
-            waiting.pop(self.input, None)
+            self.port.idle.stop(self.input.end)
 
     async def _linger(self) -> None:
         """Let a client that is still sending read the last response, which a reset could lose."""
@@ -149,7 +130,9 @@ class _Exchange(Exchange):
         self._body = body_of(headers)
         self.has_more_body = self._body.has_more
         #: Whether the connection closes after the response.
-        self.is_last = is_old or lists(headers.get(b"connection", b""), b"close")
+        self.is_last = is_old or (
+            b"connection" in headers and lists(headers[b"connection"], b"close")
+        )
 
     async def meet_expectation(self) -> None:
         """Ask for the body, if the client waits for that."""

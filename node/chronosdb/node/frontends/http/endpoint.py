@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from types import UnionType
 from typing import Any, Final, TypeVar, get_args, get_type_hints
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 
@@ -15,6 +17,7 @@ from chronosdb.wire.unreadable import UNREADABLE, json_problem
 
 PREFIX: Final = "/api/v1"
 METHODS: Final = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
+_CACHED_PATHS: Final = 128
 _PAYLOAD_HINT: Final = "; to publish any JSON value, use the field json"
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
@@ -41,6 +44,7 @@ class Endpoint:
         self.method = method
         self.path = PREFIX + path
         self._path_names = re.findall(r"\{(\w+)", path)
+        self._path_arguments = lru_cache(_CACHED_PATHS)(self._decode_path)
         self.tag = tag
         self.handler = handler
         #: Whether a client without credentials may call it.
@@ -61,27 +65,43 @@ class Endpoint:
             for name, kind in self.parameters.items()
         }
 
-    def arguments(self, path: list[str], query: dict[str, str], body: bytes) -> dict[str, Any]:
+    def arguments(self, path: tuple[str, ...], query: bytes, body: bytes) -> dict[str, Any]:
         """Validate a request and return the handler's arguments, or raise InvalidArgument."""
-        given = dict(zip(self._path_names, map(msgspec.json.encode, path), strict=True))
-        given["query"] = msgspec.json.encode(query)
+        try:
+            pairs = (
+                parse_qsl(query.decode(), keep_blank_values=True, errors="strict") if query else []
+            )
+            if len(by_name := dict(pairs)) < len(pairs):
+                raise InvalidArgument("a query parameter is repeated; give each only once")
+            arguments = self._path_arguments(path).copy()
+        except UnicodeError:
+            raise InvalidArgument("the URL must be percent-encoded UTF-8") from None
+        self._decode("query", msgspec.json.encode(by_name), arguments)
         # A generated Go client sends null for a body that its caller has left out.
-        given["body"] = b"{}" if not body or body.strip() == b"null" else body
-        arguments = {}
-        for name, raw in given.items():
-            if name in self._decoders:
-                try:
-                    arguments[name] = self._decoders[name].decode(raw)
-                except UNREADABLE as error:
-                    hint = _PAYLOAD_HINT if str(error).endswith(".payload`") else ""
-                    problem = json_problem(error, raw)
-                    explain = getattr(self.parameters[name], "error_details", None)
-                    raise InvalidArgument(
-                        f"invalid {name}: {problem}{hint}", details=explain and explain(raw)
-                    ) from None
-            elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
-                raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
+        self._decode("body", b"{}" if not body or body.strip() == b"null" else body, arguments)
         return arguments
+
+    def _decode_path(self, path: tuple[str, ...]) -> dict[str, Any]:
+        arguments: dict[str, Any] = {}
+        values = [unquote(raw, errors="strict") for raw in path]
+        for name, value in zip(self._path_names, values, strict=True):
+            self._decode(name, msgspec.json.encode(value), arguments)
+        return arguments
+
+    def _decode(self, name: str, raw: bytes, arguments: dict[str, Any]) -> None:
+        """Add an argument, given as JSON."""
+        if name in self._decoders:
+            try:
+                arguments[name] = self._decoders[name].decode(raw)
+            except UNREADABLE as error:
+                hint = _PAYLOAD_HINT if str(error).endswith(".payload`") else ""
+                problem = json_problem(error, raw)
+                explain = getattr(self.parameters[name], "error_details", None)
+                raise InvalidArgument(
+                    f"invalid {name}: {problem}{hint}", details=explain and explain(raw)
+                ) from None
+        elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
+            raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
 
 
 @dataclass(frozen=True, slots=True)

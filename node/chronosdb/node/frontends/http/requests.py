@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 from contextlib import nullcontext
+from functools import cache
 from typing import Any, Final
-from urllib.parse import parse_qsl, unquote
 
 import msgspec
 import trio
@@ -18,8 +18,9 @@ from chronosdb.node.frontends.http.exchange import Disconnected, Exchange, Heade
 from chronosdb.node.frontends.http.models import with_objects
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, Overloaded, Timeout
+from chronosdb.wire.errors import AuthError, ChronosError, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +57,7 @@ class Requests:
     def __init__(self, service: Service, env: Environment) -> None:
         self._service = service
         self._env = env
+        self._timeouts = cache(Timeouts)
         self._count = 0
         self._buffered_bytes = 0
 
@@ -82,12 +84,13 @@ class Requests:
         endpoint = request.endpoint
         exchange = request.exchange
         service = self._service
+        timeouts = self._timeouts(endpoint.timeout_s)
         session = await self._login(request)
         session.forwards = True
         self._count += 1
         try:
             body = await self._read_body(request)
-            arguments = endpoint.arguments(*_decode_url(parameters, exchange.query), body)
+            arguments = endpoint.arguments(parameters, exchange.query, body)
             call = Call(
                 endpoint.handler.__name__,
                 session,
@@ -95,7 +98,7 @@ class Requests:
                 login_required=service.requires_login,
                 may_split=service.feature_level >= m.SplitTopic.level,
             )
-            exchange.scope.deadline = call.began_s + endpoint.timeout_s
+            timeouts.start(exchange.scope.cancel)
             with exchange.scope, await service.output.turn() if endpoint.bulk else _NO_TURN:
                 await self._env.clock.wait_for_votes()
                 result = await endpoint.handler(call, **arguments)
@@ -103,6 +106,7 @@ class Requests:
                     request.response_headers[b"chronos-warning"] = _header_text(call.warning)
                 return result
         finally:
+            timeouts.stop(exchange.scope.cancel)
             self._count -= 1
             self._buffered_bytes -= request.size
             session.close()
@@ -162,18 +166,6 @@ def _check_body(headers: Headers, size: int) -> None:
     if size and (media_type, encoding) != (b"application/json", b"identity"):
         detail = "send uncompressed JSON, with the header `content-type: application/json`"
         raise HttpError(415, "unsupported_media_type", detail)
-
-
-def _decode_url(parameters: tuple[str, ...], query: bytes) -> tuple[list[str], dict[str, str]]:
-    """Return the decoded parameters of the path and of the query."""
-    try:
-        path = [unquote(raw, errors="strict") for raw in parameters]
-        pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict") if query else []
-    except UnicodeError:
-        raise InvalidArgument("the URL must be percent-encoded UTF-8") from None
-    if len(by_name := dict(pairs)) < len(pairs):
-        raise InvalidArgument("a query parameter is repeated; give each only once")
-    return path, by_name
 
 
 def _encode(result: Any) -> bytes:

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias
 
 import trio
 
-from chronosdb.node.frontends.http.connection import Connection, IdleConnections, Port
+from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
 from chronosdb.node.frontends.http.parsing import Unparsable
 from chronosdb.node.runtime import open_files
@@ -16,11 +16,13 @@ from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.streams import BatchListener, Stream, TcpStream, open_listeners
+from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_S: Final = 5.0
+_ACCEPT_PAUSE_S: Final = 0.1
 #: Eight times the limit on requests in progress.
 _CONNECTIONS_MAX: Final = 32_768
 _TLS_REQUIRED: Final = (
@@ -45,7 +47,7 @@ class Server:
         *,
         hand_over: HandOver | None = None,
     ) -> None:
-        idle = IdleConnections(idle_timeout_ms / 1000)
+        idle = Timeouts(idle_timeout_ms / 1000)
         self._port = Port(app, output, idle, clock.system_ms)
         self._tls = tls
         self._hand_over = hand_over
@@ -66,8 +68,8 @@ class Server:
     async def run(self, listeners: Sequence[trio.abc.Listener[TcpStream]]) -> None:
         """Serve the connections of some listeners, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._port.idle.run)
-            await trio.serve_listeners(self._admit, list(listeners))
+            for listener in listeners:
+                nursery.start_soon(self._accept, listener, nursery)
 
     async def serve(self, stream: Stream, scheme: str = "http") -> None:
         """Serve the requests on a stream. The caller closes it."""
@@ -80,14 +82,28 @@ class Server:
             from chronosdb.node.frontends.http import fallback  # noqa: PLC0415
         return await fallback.serve(connection)
 
-    async def _admit(self, stream: TcpStream) -> None:
+    async def _accept(self, listener: trio.abc.Listener[TcpStream], nursery: trio.Nursery) -> None:
+        async with listener:
+            while True:
+                try:
+                    stream = await listener.accept()
+                except OSError as error:
+                    logger.warning("cannot accept an HTTP connection: %s", error)
+                    await trio.sleep(_ACCEPT_PAUSE_S)
+                    continue
+                if refusal := self._refusal(stream):
+                    logger.warning("an HTTP connection was refused: %s", refusal)
+                    stream.close()
+                else:
+                    self._connections += 1
+                    nursery.start_soon(self._run_connection, stream, name="HTTP connection")
+
+    def _refusal(self, stream: TcpStream) -> str:
         if open_files.is_reserved(stream.raw_socket.fileno(), monitoring=True):
-            logger.warning("an HTTP connection was refused: too many open files")
-            return
-        if self._connections >= _CONNECTIONS_MAX:
-            logger.warning("an HTTP connection was refused: %d are open", self._connections)
-            return
-        self._connections += 1
+            return "too many open files"
+        return f"{self._connections} are open" if self._connections >= _CONNECTIONS_MAX else ""
+
+    async def _run_connection(self, stream: TcpStream) -> None:
         try:
             if self._hand_over is None or not await self._hand_over(stream):
                 await (self._serve_tls(stream, self._tls) if self._tls else self.serve(stream))
@@ -97,6 +113,7 @@ class Server:
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
         finally:
             self._connections -= 1
+            stream.close()
 
     async def _serve_tls(self, transport: TcpStream, tls: Acceptor) -> None:
         async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:

@@ -7,13 +7,12 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 import trio
-from msgspec import Meta, Raw, json, msgpack
+from msgspec import Meta, Raw, Struct, json, msgpack
 
-from chronosdb.client.publishing.ids import IdGenerator
-from chronosdb.client.runtime.seams import Seams
+from chronosdb.client.publishing.ids import new_ids
 from chronosdb.common.arguments import check_acks, expiry_time
 from chronosdb.common.reuse import LATE_CALL_MS, Reuse, check_reuse
 from chronosdb.node.api.access import Action
@@ -114,7 +113,7 @@ class PublishOptions(Input):
     retry: bool = True
 
 
-class _Item(NamedTuple):
+class _Item(Struct, frozen=True):
     """A validated event. Only events with equal `acks` and `reuse` can share a batch."""
 
     row: Row
@@ -149,7 +148,7 @@ async def publish(call: Call, topic: Name, query: PublishOptions, body: NewEvent
     `idempotency_key`.
     """
     item = _item(body, _new_ids(call, 1)[0], query, call.now_ms())
-    return (await _store(call, topic, [item], retry=query.retry))[0]
+    return (await _Publication(call, topic, [item], retry=query.retry).run())[0]
 
 
 @routes.post("/topics/{topic}/batch")
@@ -175,11 +174,11 @@ async def publish_batch(
             await trio.lowlevel.checkpoint()
     if refusals:
         raise refusals.error({"stored": []})
-    return PublishedBatch(await _store(call, topic, items, retry=query.retry))
+    return PublishedBatch(await _Publication(call, topic, items, retry=query.retry).run())
 
 
 def _new_ids(call: Call, count: int) -> list[str]:
-    return IdGenerator(Seams(now_ms=call.now_ms, random_bytes=call.random.randbytes)).take(count)
+    return new_ids(call.now_ms(), call.random.randbytes, count)
 
 
 def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> _Item:
@@ -210,15 +209,6 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
     return _Item(row, acks, reuse, event.idempotency_key, bool(event.independent))
 
 
-async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> list[Published]:
-    call.require(Action.PUBLISH, topic)
-    try:
-        call.session.policy.charge(0)
-    except Overloaded as error:
-        raise HttpError(429, error.code, error.message) from None
-    return await _Publication(call, topic, items, retry=retry).run()
-
-
 class _Publication:
     """The events of one request, on their way to their partitions."""
 
@@ -233,6 +223,11 @@ class _Publication:
         self._refusals = Refusals()
 
     async def run(self) -> list[Published]:
+        self._call.require(Action.PUBLISH, self._topic)
+        try:
+            self._call.session.policy.charge(0)
+        except Overloaded as error:
+            raise HttpError(429, error.code, error.message) from None
         try:
             await self._call.routed(Action.PUBLISH, self._topic, self._store_rest)
         except ChronosError as error:
@@ -247,14 +242,17 @@ class _Publication:
         results = [self._results[index] for index in stored]
         return {"stored": stored, "results": results} if stored else {"stored": []}
 
-    async def _store_rest(self, partitions: range) -> None:
+    def _store_rest(self, partitions: range) -> Awaitable[object]:
         count = len(partitions)
+        if len(self._items) == 1 and self._retry and not self._items[0].is_independent:
+            row = self._items[0].row  # The usual request needs no grouping.
+            return self._store_batch(partition_for(row.key or None, row.message_id, count), [0])
         routed = defaultdict[int, list[int]](list)
-        for i, (row, *_) in enumerate(self._items):
+        for i, row in enumerate(item.row for item in self._items):
             if i not in self._results and i not in self._refusals:
                 routed[partition_for(row.key or None, row.message_id, count)].append(i)
         store = partial(self._store_partition, routed)
-        await (each(routed, store) if self._retry else _try_each(routed, store, count))
+        return each(routed, store) if self._retry else _try_each(routed, store, count)
 
     async def _store_partition(self, routed: dict[int, list[int]], partition: int) -> None:
         batches = deque(_batches(self._items, routed[partition]))
@@ -366,7 +364,7 @@ def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
     first = nbytes = 0
     for n, index in enumerate(indices):
         row = items[index].row
-        differs = n > first and _kind(items[index]) != _kind(items[indices[first]])
+        differs = _kind(items[index]) != _kind(items[indices[first]])
         size = len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
         if differs or (nbytes and nbytes + size > _BATCH_BYTES):
             yield indices[first:n]

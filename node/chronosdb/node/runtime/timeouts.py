@@ -1,0 +1,43 @@
+"""Timeouts of one length for many waits, which cost far less than a cancel scope for each."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, final
+
+import trio
+
+#: How many waits end before other tasks run.
+_BATCH: Final = 16
+
+
+@final
+class Timeouts:
+    """Calls back the waits that last too long. Their deadlines come in order, so a queue will do."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.timeout_s = timeout_s
+        self._deadlines = OrderedDict[Callable[[], None], float]()
+        self._is_running = False
+
+    def start(self, on_timeout: Callable[[], None]) -> None:
+        """Call `on_timeout` after the timeout, unless `stop` comes first."""
+        self._deadlines[on_timeout] = trio.current_time() + self.timeout_s
+        if not self._is_running:
+            self._is_running = True
+            trio.lowlevel.spawn_system_task(self._run)
+
+    def stop(self, on_timeout: Callable[[], None]) -> None:
+        """Forget a wait that has ended."""
+        self._deadlines.pop(on_timeout, None)
+
+    async def _run(self) -> None:
+        deadlines = self._deadlines
+        while deadlines:
+            await trio.sleep_until(next(iter(deadlines.values())))
+            now_s = trio.current_time()
+            for _ in range(_BATCH):
+                if deadlines and next(iter(deadlines.values())) <= now_s:
+                    deadlines.popitem(last=False)[0]()
+        self._is_running = False
