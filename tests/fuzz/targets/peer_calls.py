@@ -14,6 +14,7 @@ from chronosdb.node.controller import messages as h
 from chronosdb.node.metadata import forwarding
 from chronosdb.node.metadata.raft_channel import RaftChannel
 from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers import rpc
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
@@ -85,6 +86,9 @@ def _call(data: bytes) -> Feature:
     except BadFrame as error:
         return error_feature(error)
     assert calls._waiting == {}
+    if isinstance(bundle := rpc._DECODER.decode(data), rpc._Bundle):
+        assert len(line.sent) == sum(isinstance(one, rpc._Request) for one in bundle.messages)
+        return "bundle", bool(line.sent)
     if not line.sent:
         return "answer", _outcome(data)
     (answer,) = line.sent
@@ -117,6 +121,7 @@ def _call_seeds() -> Iterator[bytes]:
     for outcome in (Result(Status.OK, "made", created=True, id=7), RuntimeError("unknown")):
         body = forwarding.pack(cast("Any", outcome), 7)
         yield msgpack.packb([1, next(numbers), True, body])
+    yield msgpack.packb([2, [[0, 1, "echo", b"a"], [1, 2, True, b"b"], [0, 3, "none", b""]]])
     yield msgpack.packb([1, next(numbers), False, b""])
     yield msgpack.packb([1, next(numbers), True, b"\x94" + b"\x91" * 1500])
 

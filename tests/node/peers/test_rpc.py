@@ -63,10 +63,38 @@ async def test_concurrent_requests_get_their_responses(autojump_clock):
 
 
 @pytest.mark.parametrize(("peer", "method"), [("nobody", "echo"), ("b", "no such method")])
-async def test_an_unknown_peer_or_method_fails_immediately(autojump_clock, peer, method):
+@pytest.mark.parametrize("bundled", [False, True])
+async def test_an_unknown_peer_or_method_fails_immediately(autojump_clock, peer, method, bundled):
     async with _two(autojump_clock) as (a, _, _):
         with trio.fail_after(1), pytest.raises(RpcFailed):
-            await a.request(peer, method, b"")
+            await a.request(peer, method, b"", bundled=bundled)
+
+
+@pytest.mark.parametrize(("count", "size", "frames"), [(9, 9, 1), (99, 9, 2), (3, 99_999, 4)])
+async def test_small_requests_of_a_turn_share_frames_and_wait_for_no_other(
+    autojump_clock, count, size, frames
+):
+    async with _two(autojump_clock) as (a, _, _), trio.open_nursery() as nursery:
+        turn = []
+        sent = []
+        responses = {}
+        send = a._peers.send
+        a._peers.send = lambda *frame: sent.append(frame) or send(*frame)
+        a._soon = turn.append
+
+        async def call(method, n):
+            responses[n] = await a.request("b", method, bytes([n]) * size, bundled=True)
+
+        nursery.start_soon(call, "never", count)
+        for n in range(count):
+            nursery.start_soon(call, "echo", n)
+        await trio.sleep(0.01)
+        for work in turn:
+            work()
+        await until(lambda: len(responses) == count)
+        assert responses == {n: b"a" + bytes([n]) * size for n in range(count)}
+        assert len(sent) == frames
+        nursery.cancel_scope.cancel()
 
 
 async def test_losing_a_peer_fails_pending_requests(autojump_clock):

@@ -190,7 +190,7 @@ class ClusterMode:
         )
         named = peer_addresses(config.join, bootstrap_record.node_id)
         peers = Peers(me, tls.network(workers=of_workers), env.random, named)
-        calls = RpcEndpoint(peers, env.random)
+        calls = RpcEndpoint(peers, env.random, opener.loop.senders.soon)
         listeners = tls.wrap(listeners, TLS_REQUIRED)
         needs_all = config.bootstrap != "majority"
         founding = Founding(env.disk, directory, bootstrap_record, peers, needs_all=needs_all)

@@ -42,18 +42,20 @@ class Traffic:
     timeout_ms: int = RESPONSE_TIMEOUT_MS
     #: Whether the timeout includes the wait for a free slot.
     times_queue: bool = False
+    #: Whether the requests of one turn share a frame.
+    bundled: bool = False
 
 
 #: Dead letters and the events of schedules.
 INTERNAL: Final = Traffic(64)
 #: Short requests of clients.
-CLIENT: Final = Traffic(64, times_queue=True)
+CLIENT: Final = Traffic(64, times_queue=True, bundled=True)
 #: Listings and bulk changes, which can take long.
 SCAN: Final = Traffic(32, timeout_ms=25_000)
 #: The search for the events that a transaction changes. Its commit waits for two of these.
 SEARCH: Final = Traffic(32, per_node=True, timeout_ms=750, times_queue=True)
 #: Leasing and settling events over HTTP.
-PULL: Final = Traffic(64, per_node=True)
+PULL: Final = Traffic(64, per_node=True, bundled=True)
 #: Requests for a share of a group's limits.
 QUOTA: Final = Traffic(32, per_node=True, timeout_ms=1000, times_queue=True)
 #: The effects of committed transactions.
@@ -185,11 +187,19 @@ class Router:
         key = traffic, node if traffic.per_node else ""
         if key not in self._limiters:
             self._limiters[key] = trio.CapacityLimiter(traffic.limit)
+        limiter = self._limiters[key]
+        send = partial(self._fanout.request, within_ms=traffic.timeout_ms, bundled=traffic.bundled)
+        if traffic.bundled and limiter.available_tokens:
+            # Without a queue, the request needs neither a second timeout nor a pass of trio.
+            await trio.lowlevel.checkpoint_if_cancelled()
+            limiter.acquire_nowait()
+            try:
+                return await send(node, message, response)
+            finally:
+                limiter.release()
         with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
-            async with self._limiters[key]:
-                return await self._fanout.request(
-                    node, message, response, within_ms=traffic.timeout_ms
-                )
+            async with limiter:
+                return await send(node, message, response)
         raise timeout_error()
 
     def leader(self, topic: str, index: int) -> str:

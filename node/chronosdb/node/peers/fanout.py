@@ -17,7 +17,7 @@ from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.raft import ClusterView, NodeState, RaftError
+from chronosdb.raft import ClusterView, FeatureLevel, NodeState, RaftError
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -77,8 +77,11 @@ class Fanout:
         response_type: type[A],
         *,
         within_ms: int = RESPONSE_TIMEOUT_MS,
+        bundled: bool = False,
     ) -> A:
         """Send a request to `node`, which may be this node, and return the response.
+
+        With `bundled`, it may share a frame with the other requests of this turn; see `rpc.py`.
 
         Raises:
             ChronosError: the node returned an error or a malformed response.
@@ -93,9 +96,10 @@ class Fanout:
                 return _expected(node, response_type, await self._dispatch(self.me, message))
             envelope = f.encode(f.RequestEnvelope(within_ms, message))
             _check_size(envelope)
+            bundled = bundled and self._view().feature_level >= FeatureLevel.V8
             try:
                 response = f.decode_response(
-                    node, await self._calls.request(node, "request", envelope)
+                    node, await self._calls.request(node, "request", envelope, bundled=bundled)
                 )
             except RpcFailed as error:
                 raise Timeout(f"a request to another node failed: {error}; try again") from None

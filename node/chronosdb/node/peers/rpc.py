@@ -2,10 +2,14 @@
 
 A response can be lost with its connection, so a failed request has an unknown outcome and must be
 safe to retry. The caller sets the deadline.
+
+Small requests that come in large numbers can be *bundled*: those of one turn share a frame, and so
+do their responses. Each is still served and answered by itself. Bundles need feature level 8.
 """
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Annotated, Final, TypeAlias
@@ -16,12 +20,16 @@ from msgspec import Meta
 
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
+from chronosdb.node.runtime.agenda import Work
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The limit on concurrent requests from one peer.
 _IN_FLIGHT_MAX: Final = 512
+#: The most messages in a bundle, and the largest body that waits for one.
+_BUNDLE_MAX: Final = 64
+_BUNDLED_BYTES: Final = 16 * 1024
 
 _Number: TypeAlias = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
@@ -42,6 +50,10 @@ class _Response(msgspec.Struct, frozen=True, array_like=True, tag=1):
     body: bytes
 
 
+class _Bundle(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    messages: Annotated[list[_Request | _Response], Meta(max_length=_BUNDLE_MAX)]
+
+
 Method: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 #: Sends the body of a response. It must be called exactly once.
 Respond: TypeAlias = Callable[[bytes], None]
@@ -49,15 +61,20 @@ Handler: TypeAlias = Callable[[str, bytes, Respond], None]
 #: Receives the body of a response, or None if there will be none.
 OnResponse: TypeAlias = Callable[[bytes | None], None]
 _encode: Final = msgspec.msgpack.Encoder().encode
-_DECODER: msgspec.msgpack.Decoder[_Request | _Response] = msgspec.msgpack.Decoder(
-    _Request | _Response
+_DECODER: msgspec.msgpack.Decoder[_Request | _Response | _Bundle] = msgspec.msgpack.Decoder(
+    _Request | _Response | _Bundle
 )
 
 
 class RpcEndpoint:
     """Sends requests to peers and serves their requests."""
 
-    def __init__(self, peers: Peers, random: RandomSource) -> None:
+    def __init__(
+        self, peers: Peers, random: RandomSource, soon: Callable[[Work], None] = operator.call
+    ) -> None:
+        """`soon` calls back at the end of the present turn, when the bundles are to leave."""
+        self._soon = soon
+        self._bundles: dict[str, list[_Request | _Response]] = {}
         self._peers = peers
         self._methods: dict[str, Handler] = {}
         # Start at random, so that responses to a previous incarnation match no request.
@@ -101,14 +118,19 @@ class RpcEndpoint:
         if (waiting := self._waiting.pop(number, None)) is not None:
             waiting[1](None)
 
-    async def request(self, peer: str, method: str, body: bytes) -> bytes:
+    async def request(self, peer: str, method: str, body: bytes, *, bundled: bool = False) -> bytes:
         """Call a method on a peer and return its response.
 
         Raises:
             RpcFailed: the peer is unreachable or rejected the request, or a connection was lost.
         """
         future = Future[bytes | None]()
-        if (number := self.call(peer, method, body, future.set)) is None:
+        number: int | None
+        if bundled and len(body) <= _BUNDLED_BYTES:
+            self._last = number = self._last + 1
+            self._waiting[number] = (peer, future.set)
+            self._add_to_bundle(peer, _Request(number, method, body))
+        elif (number := self.call(peer, method, body, future.set)) is None:
             raise RpcFailed(f"peer {peer} cannot be reached")
         try:
             response = await future.get()
@@ -132,22 +154,45 @@ class RpcEndpoint:
             raise BadFrame(f"malformed RPC message: {error}") from None
         if isinstance(message, _Request):
             self._accept(peer, message)
-        else:
+        elif isinstance(message, _Response):
             self._settle(peer, message)
+        else:
+            for one in message.messages:
+                if isinstance(one, _Request):
+                    self._accept(peer, one, bundled=True)
+                else:
+                    self._settle(peer, one)
 
-    def _accept(self, peer: str, request: _Request) -> None:
+    def _accept(self, peer: str, request: _Request, *, bundled: bool = False) -> None:
         busy = self._in_flight.get(peer, 0)
         known = request.method in self._methods
         if self._nursery is None or busy >= _IN_FLIGHT_MAX or not known:
             self._send(peer, _Response(request.number, ok=False, body=b""))
             return
         self._in_flight[peer] = busy + 1
-        respond = partial(self._respond, peer, request.number)
+        respond = partial(self._respond, peer, request.number, bundled)
         self._methods[request.method](peer, request.body, respond)
 
-    def _respond(self, peer: str, number: int, body: bytes) -> None:
+    def _respond(self, peer: str, number: int, bundled: bool, body: bytes) -> None:
         self._in_flight[peer] -= 1
-        self._send(peer, _Response(number, ok=True, body=body))
+        send = self._add_to_bundle if bundled and len(body) <= _BUNDLED_BYTES else self._send
+        send(peer, _Response(number, ok=True, body=body))
+
+    def _add_to_bundle(self, peer: str, message: _Request | _Response) -> None:
+        bundle = self._bundles.setdefault(peer, [])
+        bundle.append(message)
+        if len(bundle) == _BUNDLE_MAX:
+            self._send_bundles()
+        elif len(bundle) == 1:
+            self._soon(self._send_bundles)
+
+    def _send_bundles(self) -> None:
+        while self._bundles:
+            peer, messages = self._bundles.popitem()
+            if not self._peers.send(peer, Channel.CALLS, _encode(_Bundle(messages))):
+                for one in messages:
+                    if isinstance(one, _Request):
+                        self.abandon(one.number)
 
     def _send(self, peer: str, response: _Response) -> None:
         self._peers.send(peer, Channel.CALLS, _encode(response))

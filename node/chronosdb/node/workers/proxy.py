@@ -181,5 +181,5 @@ class WorkerProxy:
         given = exchange.headers
         remote = exchange.remote
         claim = forwarded.describe_client(remote.address, remote.certificate_name, self._secret)
-        passed = {name: given[name] for name in _REQUEST_HEADERS if name in given}
+        passed: Headers = {name: given[name] for name in _REQUEST_HEADERS if name in given}
         return {b"host": address.encode(), forwarded.HEADER: claim, **passed}

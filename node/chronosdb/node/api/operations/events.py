@@ -58,8 +58,8 @@ class EventOperations(BaseSession):
         partitions: int = 0,
     ) -> events.PublishResult:
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
-        checked = self._admit(batch)
-        request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
+        checked = self._admit_any(batch)
+        request = ForwardPublish(topic, partition, memoryview(batch), acks, partitions)
         return events.PublishResult.of(await self._router.call(request), checked.count)
 
     @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
@@ -353,7 +353,7 @@ class EventOperations(BaseSession):
         `target` is the topic, the partition and the expected partition count. A plain publish has
         an empty `token`.
         """
-        batch = self._admit(blob)
+        batch = self._admit_any(blob)
         try:
             leader = self._broker.partition(*target)
         except Overloaded:
@@ -388,7 +388,7 @@ class EventOperations(BaseSession):
         except (ChronosError, WalError) as error:
             done(client_error(error))
 
-    def _admit(self, blob: bytes | memoryview) -> EventBatch | SingleEvent:
+    def _admit_any(self, blob: bytes | memoryview) -> EventBatch | SingleEvent:
         """Like `_admit_batch`, but cheaper for one small event."""
         if (single := single_event(blob)) is None:
             return self._admit_batch(blob)
