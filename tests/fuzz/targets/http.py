@@ -1,9 +1,11 @@
-"""Fuzz targets for HTTP: receipts, page cursors, and the headers of webhook requests."""
+"""Fuzz targets for HTTP: requests, receipts, page cursors, and the headers of webhook requests."""
 
 from __future__ import annotations
 
 import json
 from base64 import urlsafe_b64encode
+from contextlib import suppress
+from itertools import takewhile
 from typing import Final
 
 import h11
@@ -14,6 +16,8 @@ from chronosdb.node.api.webhooks import targets as webhooks
 from chronosdb.node.api.webhooks.definition import OwnHeaders
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.http import paging
+from chronosdb.node.frontends.http.exchange import headers_of
+from chronosdb.node.frontends.http.parsing import HeadReader, RequestHead, Unparsable, body_of
 from chronosdb.node.frontends.http.receipts import decode_receipts
 from chronosdb.node.frontends.http.routes import (
     dead_letters,
@@ -33,6 +37,7 @@ from tests.fuzz.samples import PLACE
 from tests.fuzz.target import Feature, Target, error_feature
 from tests.fuzz.targets.peer_calls import DEEP
 from tests.fuzz.targets.wire import mutate_message
+from tests.process.http_protocol import cases
 
 _LEASE: Final = Lease(7, 1, 1_900_000_000_000)
 #: As 0.9.0 writes it for partition 3.
@@ -56,6 +61,51 @@ _WEBHOOK: Final = webhooks.Target(
     paused=False,
     obstacle="",
 )
+
+
+def _parsed(data: bytes, step: int) -> list[tuple[RequestHead, bytes]]:
+    """Return the complete requests that a node finds if `data` arrives `step` bytes at a time."""
+    found = []
+    buffer = bytearray()
+    reader = HeadReader()
+    head = None
+    with suppress(Unparsable):
+        for start in range(0, len(data), step):
+            buffer += data[start : start + step]
+            while buffer:
+                if head is None:
+                    if (head := reader.take(buffer)) is None:
+                        break
+                    body = body_of(head.headers)
+                    content = b""
+                content += body.take(buffer)
+                if not body.has_more:
+                    found.append((head, content))
+                    reader = HeadReader()
+                    head = None
+    return found
+
+
+def _requests(data: bytes) -> Feature:
+    """Check that requests do not depend on how they are cut, and that h11 finds the same ones."""
+    found = _parsed(data, len(data) + 1)
+    for step in (1, 3, 7):
+        assert _parsed(data, step) == found
+    for head, content in found:
+        other = h11.Connection(h11.SERVER)
+        other.receive_data(data)
+        request = other.next_event()
+        assert head[:3] == (request.method.decode(), request.target, headers_of(request.headers))
+        assert not head.headers.keys() >= {b"content-length", b"transfer-encoding"}
+        try:
+            parts = takewhile(
+                lambda one: type(one) is not h11.EndOfMessage, iter(other.next_event, None)
+            )
+            assert b"".join(part.data for part in parts) == content
+        except h11.RemoteProtocolError:
+            return "h11 limits the digits of a chunk's size, and interprets trailers"
+        data = other.trailing_data[0]
+    return tuple((head.method, len(head.headers), bool(content)) for head, content in found[:2])
 
 
 def _receipt(data: bytes) -> Feature:
@@ -113,6 +163,22 @@ def _header_seeds() -> list[bytes]:
 
 
 TARGETS = (
+    Target(
+        "http_requests",
+        _requests,
+        lambda: [case.data for case in cases.USUAL.values()],
+        words=(
+            b"\r\n",
+            b"\n",
+            b" ",
+            b"\t",
+            b",",
+            b"0\r\n\r\n",
+            cases.CHUNKED + b"\r\n",
+            cases.LENGTH + b"\r\n",
+        ),
+        largest=1024,
+    ),
     Target("receipts", _receipt, lambda: [_RECEIPT.encode()], words=(b"=", b"-", b"_", b"\n")),
     Target("cursors", _cursor, _cursor_seeds, mutate_message, DEEP),
     Target(
