@@ -16,8 +16,8 @@ from typing import Any, Self
 ROOT = Path(__file__).parents[2]
 TABLES = Path(__file__).parent
 PRODUCT = ("client/", "node/", "raft/", "sched/", "wal/")
-#: A guarantee (I1 to I39) or a section of the design (§n).
-PROMISE = re.compile("I([1-9]|1[0-9]|2[0-9]|3[0-9]|4[01])|§[1-9]|§1[01]")
+#: A guarantee (I1 to I43) or a section of the design (§n).
+PROMISE = re.compile("I([1-9]|1[0-9]|2[0-9]|3[0-9]|4[0-3])|§[1-9]|§1[01]")
 BUDGET_MAX_S = 60
 
 
