@@ -63,10 +63,9 @@ class Leases:
         self._lease_ms = lease_ms
         self._holds_some.set()
 
-    def until_stopped(self, partition: int, lease: Lease) -> trio.CancelScope:
-        """Return a scope for the call of a held event, which is cancelled if the event is to stop."""
-        scope = self._held[partition, lease] = trio.CancelScope()
-        return scope
+    def cancel_on_stop(self, partition: int, lease: Lease, scope: trio.CancelScope) -> None:
+        """Cancel the scope of a held event's call if the event is to stop before it is settled."""
+        self._held[partition, lease] = scope
 
     def settle(self, partition: int, lease: Lease, settlement: Settlement) -> None:
         """Ack or nack a lease in the background."""

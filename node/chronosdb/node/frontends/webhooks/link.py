@@ -61,6 +61,8 @@ class Link:
         #: Whether the last response has ended, with nothing after it (RFC 9112, 6.3).
         self.is_reusable = False
         self._stream = stream
+        #: What one read has brought beyond `_READ_BYTES`, the step in which limits are checked.
+        self._unread = b""
 
     def has_input(self) -> bool:
         """Tell whether bytes, or the end of the stream, have arrived since the last response."""
@@ -91,7 +93,7 @@ class Link:
         if reader.keeps_alive:
             # The body that some frameworks give a 204 can arrive after the next request has left.
             is_announced = status in {204, 304} and _announces_body(reader.headers)
-            self.has_surplus = is_announced or reader.has_surplus
+            self.has_surplus = is_announced or reader.has_surplus or bool(self._unread)
             self.is_reusable = was_sent and not self.has_surplus
         values = (value for name, value in reader.headers if name == b"retry-after")
         return Response(status, next(values, b""), unfinished, reader.headers)
@@ -102,7 +104,7 @@ class Link:
         reader = ResponseReader()
         reader.use_h11(b"CONNECT")
         await self._ask(request, reader)
-        if 200 <= reader.status < 300 and reader.has_surplus:
+        if 200 <= reader.status < 300 and (reader.has_surplus or self._unread):
             raise NoResponse("malformed response")
         return reader.status
 
@@ -140,12 +142,22 @@ class Link:
             raise NoResponse(reader.fault if self.received else "no response")
         if self.received >= bytes_max:
             raise NoResponse(f"response headers over {bytes_max} bytes")
-        try:
-            data = await self._stream.receive_some(_READ_BYTES)
-        except BROKEN as error:
-            raise self._broken(error) from None
+        if not self._unread:
+            try:
+                if isinstance(self._stream, Stream):  # This keeps the socket registered.
+                    await self._stream.receive_while(self._keep)
+                else:
+                    self._keep(await self._stream.receive_some(_READ_BYTES))
+            except BROKEN as error:
+                raise self._broken(error) from None
+        data = self._unread[:_READ_BYTES]
+        self._unread = self._unread[_READ_BYTES:]
         self.received += len(data)
-        reader.feed(bytes(data))
+        reader.feed(data)
+
+    def _keep(self, data: bytes | bytearray | memoryview) -> bool:
+        self._unread = bytes(data)
+        return False
 
     def _broken(self, error: Exception) -> NoResponse:
         if not isinstance(cause := error.__context__, TlsError):

@@ -6,7 +6,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Hashable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
 import trio
@@ -18,6 +18,7 @@ from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
 from chronosdb.node.frontends.webhooks.attempt_rules import SHORT_TIMEOUTS, Finding
 from chronosdb.node.frontends.webhooks.blame import Failure
+from chronosdb.node.frontends.webhooks.callers import Callers
 from chronosdb.node.frontends.webhooks.capacity import CallMemory
 from chronosdb.node.frontends.webhooks.connections import Connections
 from chronosdb.node.frontends.webhooks.dialer import Dialer
@@ -163,8 +164,8 @@ class WebhookSender:
                 request = Pull(topic, group, None, "earliest", 1, _WAIT_MS)
                 with self._calling:
                     async with trio.open_nursery() as calls:
-                        with self._pulling:
-                            await self._pull(request, calls)
+                        with self._pulling, closing(Callers(calls, self._deliver)) as callers:
+                            await self._pull(request, callers)
                 with trio.move_on_after(_ACK_GRACE_S):
                     while self._leases.unsettled:
                         await self._changed.wait()
@@ -184,7 +185,7 @@ class WebhookSender:
                     is_empty = not group.lag and not group.unknown
                     self._has_drained = is_empty and calls == self.calls.total()
 
-    async def _pull(self, request: Pull, calls: trio.Nursery) -> None:
+    async def _pull(self, request: Pull, callers: Callers) -> None:
         backoff = Backoff(0.05, 1.0)
         while not self._stopping:
             await self._connections.close_idle()
@@ -202,7 +203,9 @@ class WebhookSender:
                     self.in_flight += 1
                     self._bytes += event.nbytes
                     self._memory.add(event.nbytes)
-                    calls.start_soon(self._deliver, event)
+                    callers.start(event)
+                if not self.in_flight:
+                    callers.end_idle()
             except ChronosError as error:
                 self._note_error(f"cannot read the group's events: {error}")
                 await trio.sleep(backoff.next_s())
@@ -247,13 +250,15 @@ class WebhookSender:
             return 0
         return max(self._pace.allowed(trio.current_time()) - self.in_flight, 0)
 
-    async def _deliver(self, event: Delivery) -> None:
+    async def _deliver(self, event: Delivery, scope: trio.CancelScope) -> None:
         settlement = _INTERRUPTED
+        self._leases.cancel_on_stop(event.partition, event.lease, scope)
         try:
-            with self._leases.until_stopped(event.partition, event.lease) as scope:
-                settlement = await self._call(event)
-            if scope.cancelled_caught:
+            settlement = await self._call(event)
+        except trio.Cancelled:
+            if scope.cancel_called:
                 settlement = _STOPPED
+            raise
         finally:
             self.in_flight -= 1
             self._bytes -= event.nbytes
