@@ -40,6 +40,9 @@ logger = logging.getLogger(__name__)
 _WAIT_MS: Final = 30_000
 #: No event is pulled while this many await an ack.
 _UNSETTLED_MAX: Final = 2 * MAX_PULL_EVENTS
+#: When a call ends, the responses that have already arrived get this many passes of the scheduler.
+#: Their successors then share one pull, and later one commit of their acks.
+_GATHER_PASSES: Final = 2
 #: A stopping sender waits this long for a pull, and for the acks of its last calls.
 _PULL_GRACE_S: Final = 0.25
 _ACK_GRACE_S: Final = 1.0
@@ -193,6 +196,8 @@ class WebhookSender:
                 pause_s = self._pace.resume_at_s - trio.current_time()
                 with trio.move_on_after(min(pause_s if pause_s > 0 else math.inf, _WAIT_MS / 1000)):
                     await self._changed.wait()
+                for _ in range(_GATHER_PASSES if self.in_flight else 0):
+                    await trio.lowlevel.checkpoint()
                 continue
             try:
                 if self._pace.blame.needs_fresh_probe:
