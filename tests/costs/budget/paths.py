@@ -13,7 +13,7 @@ from chronosdb.client import Client, Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.frames import frame
 from chronosdb.wire.single import encode_single
-from tests.costs.budget import life
+from tests.costs.budget import entrances, life
 from tests.costs.budget.counting import Instructions
 from tests.support.in_process import Broker, broker
 from tests.support.raw_client import event as raw_event
@@ -118,7 +118,7 @@ LIVES: Final = {
     "publish, fire, deliver and ack among 48 partitions, one node": 1,
     "the same on three nodes": 3,
 }
-NAMES: Final = [*PATHS, *LIVES]
+NAMES: Final = [*PATHS, *LIVES, *entrances.PATHS]
 
 
 def instructions(name: str) -> dict[str, float]:
@@ -128,6 +128,10 @@ def instructions(name: str) -> dict[str, float]:
         counted = Instructions()
         trio.run(life.live, clock, LIVES[name], counted, clock=clock)
         return {part: count / life.EVENTS for part, count in counted.by_part().items()}
+    if name in entrances.PATHS:
+        counted = Instructions()
+        trio.run(entrances.PATHS[name], clock, counted, clock=clock)
+        return {part: count / entrances.EVENTS for part, count in counted.by_part().items()}
     return trio.run(_count, clock, PATHS[name], clock=clock)
 
 
