@@ -74,3 +74,20 @@ async def test_no_event_is_acked_without_a_2xx_to_its_own_request(clock, seed):
                 await trio.sleep(5)
         assert accepted == {event.message_id for event in events}
         assert (await db.webhooks.get("t", "g")).status.delivered == len(events)
+
+
+#: Ends exactly where the node divides a large read.
+FULL_READ = b"HTTP/1.1 200 OK\r\ncontent-length: 65494\r\n\r\n".ljust(64 * 1024)
+
+
+@pytest.mark.parametrize("response", [OK, FULL_READ], ids=["short", "full read"])
+@pytest.mark.parametrize(("surplus", "connections"), [(b"", 1), (b"\r\n", 2), (OK, 2)])
+async def test_bytes_after_a_response_end_its_connection(clock, response, surplus, connections):
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _call: response + surplus
+        await db.webhooks.create("t", "g", URL)
+        for _ in range(2):
+            await db.publish("t", b"")
+            await trio.sleep(1)
+        assert len(net.receiver.calls) == 2
+        assert net.receiver.connections == connections

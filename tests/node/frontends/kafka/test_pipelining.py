@@ -57,6 +57,7 @@ async def test_requests_keep_their_order_however_they_arrive(raw, piece_bytes):
 
 async def test_a_produce_does_not_overtake_a_long_poll(raw):
     poll = await raw.send("fetch", 12, **LONG_POLL)
+    await trio.sleep(1)
     produce = await raw.send("produce", 9, **PRODUCE)
     assert not (await raw.receive(*poll)).responses[0].partitions[0].records
     assert result_of(await raw.receive(*produce)).base_offset == 0
@@ -99,3 +100,18 @@ async def test_a_commit_may_outlast_its_connection(node, raw):
     node.threads.delay_s = float
     assert await (await RawKafka.connect(node)).values(wait_s=5) == {0: b"v"}
     assert node.node.service.input.used == 0
+
+
+@pytest.mark.long
+async def test_a_single_record_waits_for_a_quorum_whatever_the_topic_says(nodes):
+    async with nodes.library() as db:
+        await db.update_topic("t", acks="leader")
+    await trio.sleep(1)
+    leader = nodes.nodes[(await nodes.wait_for_leaders()).leaders[0]]
+    raw = await RawKafka.connect(leader)
+    for node in nodes.running:
+        if node is not leader:
+            node.threads.delay_s = lambda: 0.2
+    began_s = trio.current_time()
+    assert (await raw.produce(record())).base_offset == 0
+    assert trio.current_time() - began_s > 0.19
