@@ -6,6 +6,7 @@ import json
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
+from urllib.parse import urlsplit
 
 import django
 from django import conf
@@ -36,7 +37,7 @@ def database_at(dsn: str) -> dict[str, object]:
     if dsn.startswith("sqlite"):
         return {"ENGINE": "django.db.backends.sqlite3", "NAME": dsn.removeprefix("sqlite:///")}
     port, name = dsn.rpartition(":")[2].split("/")
-    address = {"HOST": "127.0.0.1", "PORT": port, "USER": "postgres", "NAME": name}
+    address = {"HOST": "127.0.0.1", "PORT": port, "USER": urlsplit(dsn).username, "NAME": name}
     return {"ENGINE": "django.db.backends.postgresql", **address}
 
 

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack
+import shutil
+from contextlib import ExitStack, closing
 
 import pytest
 
 from chronosdb.client import sync
 from chronosdb.client.cli.app import run
 from chronosdb.contrib import outbox
-from chronosdb.contrib.outbox.dsn import open_table
+from chronosdb.contrib.outbox.dsn import connect, open_table
+from chronosdb.contrib.outbox.relay import Relay
+from chronosdb.contrib.outbox.service import Service
 from tests.contrib.conftest import running_postgresql
 from tests.contrib.django_site import backend, database_at, settings_of, write_site
 from tests.contrib.outbox_support import committed
@@ -95,6 +98,48 @@ def test_a_relay_follows_a_switchover(start, name, read_only, within_s):
         start(f"postgresql://postgres@127.0.0.1:{address.port}/postgres")
         switch_over(address, old, new, read_only=read_only)
         send_a_row(new.url, name, within_s)
+
+
+def test_a_relay_that_cannot_log_in_again_keeps_its_connection(start, postgresql, name):
+    with committed(postgresql) as sql:
+        sql.execute(f"CREATE ROLE {name} LOGIN SUPERUSER")
+    relay = start(postgresql.replace("postgres@", f"{name}@"))
+    with committed(postgresql) as sql:
+        sql.execute(f"ALTER ROLE {name} NOLOGIN")
+    until(lambda: "cannot open another SQL connection" in relay.output, 60)
+    send_a_row(postgresql, name)
+    with committed(postgresql) as sql:
+        sql.execute("ALTER TABLE chronos_outbox RENAME TO away")
+    until(lambda: "the outbox relay failed" in relay.output)
+    with committed(postgresql) as sql:
+        sql.execute("ALTER TABLE away RENAME TO chronos_outbox")
+    send_a_row(postgresql, name)
+
+
+def test_an_outage_of_the_node_costs_no_sql_connection(postgresql, name, caplog):
+    def connect_once():
+        opened.append(connect(postgresql))
+        return opened[-1]
+
+    opened = []
+    with committed(postgresql) as sql:
+        outbox.create_table(sql)
+        outbox.publish(sql, name, b"")
+    with (
+        closing(sync.connect(f"127.0.0.1:{free_port()}", timeout=0.1, lazy=True)) as db,
+        Service(Relay(db), connect_once, 10).running(),
+    ):
+        until(lambda: caplog.text.count("the outbox relay failed") >= 2)
+    assert len(opened) == 1
+
+
+@pytest.mark.parametrize("dsn", ["sqlite"], indirect=True)
+@pytest.mark.soak
+def test_a_relay_follows_a_replaced_file(start, dsn, name):
+    start(dsn)
+    path = dsn.removeprefix("sqlite:///")
+    shutil.move(shutil.copy(path, f"{path}.restored"), path)
+    send_a_row(dsn, name)
 
 
 def alerts(page):

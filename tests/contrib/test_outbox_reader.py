@@ -19,6 +19,7 @@ from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
 from tests.contrib.outbox_support import ASIDE, STATES, committed, connect, fill, in_state, payloads
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("table")]
 on_postgresql = pytest.mark.parametrize("dsn", ["postgresql"], indirect=True)
@@ -183,6 +184,92 @@ def test_a_sweep_finds_a_row_that_was_put_below_the_floor(dsn, table, name, past
     past_a_parked_row.reader._next_sweep_s = 0
     steps(past_a_parked_row, table)
     assert table.backlog().waiting == 0
+
+
+@pytest.mark.parametrize("seed", [1, *map(soak, range(2, 6))])
+def test_a_freed_row_precedes_the_later_rows_of_its_event(db, dsn, table, name, seed):
+    chance = random.Random(seed)
+    late = f"{name}-late"
+    with committed(dsn) as sql:
+        for number in range(60):
+            outbox.publish(sql, late, b"", message_id=f"e{number}", after="3d")
+    steps(relay := without_sweeps(db), table)
+    db.create_topic(late)
+    for number in chance.sample(range(20), 6):
+        is_cancelled = chance.random() < 0.5
+        with committed(dsn) as sql:
+            fill(sql, name, 1100)
+        steps(relay, table)
+        with committed(dsn) as sql:
+            sql.execute("UPDATE chronos_outbox SET error = NULL WHERE id = " + str(number + 1))
+            if is_cancelled:
+                outbox.cancel(sql, late, f"e{number}")
+            else:
+                outbox.reschedule(sql, late, f"e{number}", after=0)
+        steps(relay, table)
+        state = "cancelled" if is_cancelled else "fired"
+        assert table.find(f"e{number}") is None
+        until(
+            lambda id_=f"e{number}", state=state: getattr(db.get(late, id_), "state", "") == state
+        )
+
+
+def test_a_stamped_cancel_supersedes_a_row_that_is_then_freed(
+    db, dsn, table, name, past_a_parked_row
+):
+    with committed(dsn) as sql:
+        outbox.cancel(sql, f"{name}-late", "a")
+    past_a_parked_row.step(table)
+    with committed(dsn) as sql:
+        sql.execute("UPDATE chronos_outbox SET error = NULL")
+    steps(past_a_parked_row, table)
+    with committed(dsn) as sql:
+        outbox.publish(sql, f"{name}-late", "later")
+    steps(past_a_parked_row, table)
+    assert payloads(db, f"{name}-late", 1) == ["later"]
+
+
+@pytest.mark.parametrize(
+    ("dsn", "restart"),
+    [
+        ("postgresql", "TRUNCATE chronos_outbox RESTART IDENTITY"),
+        ("postgresql", "SELECT setval('chronos_outbox_id_seq', 1)"),
+        ("sqlite", "DELETE FROM sqlite_sequence"),
+    ],
+    indirect=["dsn"],
+)
+def test_rows_keep_their_order_when_the_ids_restart(db, dsn, table, name, restart):
+    db.create_topic(other := f"{name}-other")
+    with committed(dsn) as sql:
+        fill(sql, other, 1500)
+    steps(relay := without_sweeps(db), table)
+    with committed(dsn) as sql:
+        sql.execute(restart)
+        outbox.publish(sql, name, "first")
+        fill(sql, other, 1600)
+        outbox.publish(sql, name, "second")
+    steps(relay, table)
+    assert payloads(db, name, 2) == ["first", "second"]
+
+
+@on_postgresql
+def test_a_batch_of_a_backlog_takes_eight_statements(db, dsn, name):
+    def execute(statement, values):
+        statements.append(statement)
+        return sql.execute(statement, values)
+
+    statements = []
+    with in_state(dsn, "never analyzed", name, 5000), dsns.connect(dsn) as connection:
+        sql = adapt(connection)
+        table = Table(replace(sql, execute=execute))
+        relay = without_sweeps(db)
+        relay.step(table)
+        relay.reader._next_survey_s = math.inf
+        statements.clear()
+        for _ in range(4):
+            relay.step(table)
+    assert relay.relayed == 4000
+    assert len(statements) == 4 * 8
 
 
 def test_a_batch_of_a_released_relay_is_not_sent_twice(db, dsn, table, name):

@@ -21,7 +21,7 @@ _CHECK_S: Final = 0.25
 class Deadline:
     """Limits the statements of one PostgreSQL connection after another.
 
-    The limit is at least twice the time of the previous connection's slowest statement, so that a
+    The limit is at least twice the time of the previous period's slowest statement, so that a
     server that is merely slow still makes progress. SQLite has its own timeout.
     """
 
@@ -38,11 +38,15 @@ class Deadline:
         if sql.dialect != "postgresql":
             yield sql
             return
-        self._limit_s = min(max(_MIN_S, 2 * self._slowest_s), _MAX_S)
-        self._slowest_s = 0.0
+        self.renew()
         watch = partial(self._watch, connection)
         with in_background(watch, "chronosdb-outbox-deadline", lambda: _CHECK_S):
             yield replace(sql, execute=partial(self._execute, sql))
+
+    def renew(self) -> None:
+        """Begin a new period, as each connection does."""
+        self._limit_s = min(max(_MIN_S, 2 * self._slowest_s), _MAX_S)
+        self._slowest_s = 0.0
 
     @contextmanager
     def brief(self) -> Iterator[None]:

@@ -8,7 +8,9 @@ waits. A row can appear below the floor in three ways, and each lowers the floor
   search is followed by a check that none of those has ended. So the order of rows holds.
 - `chronos outbox retry` frees the parked rows. Each search also checks the last few of those.
 - Somebody edits the table. A *sweep*, which searches from the start, finds such a row. Sweeps take
-  about a hundredth of the time, so in a small table each poll is one.
+  about a hundredth of the time, so in a small table each poll is one. Until then, no batch is
+  stamped that would overtake a freed row with one of its message ids. Nor is one while a row waits
+  just below the floor, where ids that were restarted must pass before they can overtake.
 
 The floors are only in memory, so that relays of any version can share a table.
 """
@@ -16,7 +18,8 @@ The floors are only in memory, so that relays of any version can share a table.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.contrib.outbox.parked import ParkedIndex
 from chronosdb.contrib.outbox.runtime import now_s
@@ -30,7 +33,20 @@ _NONE_HELD: Final[Held] = frozenset()
 _STRIDE: Final = 500
 _SURVEY_S: Final = 2.0
 _SWEEP_S: Final = 30.0
+#: While one batch follows another, a sweep waits this much longer.
+_BUSY_S: Final = 1.0
 _FLOORS_MAX: Final = 64
+
+
+class _Choice(NamedTuple):
+    """What a relay has learned while it chose the rows of a batch."""
+
+    rows: int
+    held: Held
+    #: It holds only once the turn has committed, and has so deleted the batch before.
+    floor: int
+    #: The parked rows that may share a message id with the batch.
+    parked: list[int]
 
 
 class Reader:
@@ -51,11 +67,16 @@ class Reader:
         self._writers: dict[int, int] = {}
         #: The id that the last successful search has found.
         self._seen_id = 0
+        #: The batch that this relay has stamped in its last turn.
+        self._batch: str | None = None
+        self._choice: _Choice | None = None
         self._next_survey_s = self._next_sweep_s = now_s()
 
     def has_work(self, table: Table, held: Held) -> bool:
         """Return whether a row that is not held is waiting or stamped, and raise the floor to it."""
         self._survey(table)
+        if self._batch and now_s() < self._next_sweep_s + _BUSY_S:
+            return True
         self._notice_retry(table)
         first = self._search(table, held)
         while self._notice_commits(table):
@@ -77,20 +98,58 @@ class Reader:
         """Return the stamped batch. Call this first in each turn."""
         self._notice_retry(table)
         self._notice_commits(table)
+        if self._batch and (rows := table.rows_of(self._batch)):
+            return rows
+        self._batch = self._choice = None
         rows = table.stamped(self._floor(held))
         if held and not rows:  # Another relay may be trying a held topic.
             return table.stamped(self._floor(_NONE_HELD))
         return rows
 
     def stamp(self, table: Table, name: str, limit: int, held: Held) -> None:
-        """Stamp the next batch. No other may be stamped."""
-        while batch := table.stamp(name, limit, held, self._floor(held)):
+        """Stamp the next batch, unless a floor must be lowered first. No other may be stamped."""
+        self._batch = self._choice = None
+        approve = partial(self._approve, table, held)
+        self._batch = table.stamp(name, limit, held, self._floor(held), approve)
+
+    def stamp_committed(self) -> None:
+        """Raise the floor to the batch, now that the turn which called `stamp` has committed."""
+        if (choice := self._choice) and choice.floor > self._floor(choice.held):
+            self._set_floor(choice.held, choice.floor)
+
+    def _approve(self, table: Table, held: Held, chosen: dict[int, str]) -> bool:
+        """Tell whether no other row must precede some, given as their message ids by id."""
+        if self._notice_commits(table):
+            return False
+        ids = list(chosen)
+        floor = self._floor(held)
+        waiting = {}
+        for row_id, message_id, error in table.passed_over(ids, held, floor, floor - _STRIDE):
+            if error is None:
+                waiting[row_id] = message_id
+            else:
+                self._parked.add(row_id, message_id)
+        first = min([ids[0], *waiting])
+        if first <= floor:
             if not self._notice_commits(table):
-                return
-            table.unstamp(batch)  # The turn has not committed, so no relay has seen the batch.
+                self.reset()
+            return False
+        candidates = self._parked.candidates(chosen.values())
+        parked = [one for one in candidates if one < ids[-1] and one not in chosen]
+        if freed := [one.id for one in table.freed_among(parked) if one.topic not in held]:
+            self._lower_floors(freed[0] - 1)
+            return False
+        if waiting and not set(waiting.values()).isdisjoint(chosen.values()):
+            return False
+        self._seen_id = ids[0]
+        self._choice = _Choice(len(ids), held, min(first - 1, self._surveyed_id), parked)
+        return True
 
     def parked_like(self, table: Table, rows: Sequence[Row], held: Held) -> list[Earlier]:
         """Return the parked rows that may precede a row of a batch and share its message id."""
+        if self._choice and self._choice.rows == len(rows):
+            # A row that was freed after the stamp can no longer go first, so it counts as parked.
+            return table.unstamped_among(self._choice.parked)
         self._index_parked(table, held - {row.topic for row in rows}, rows[-1].id)
         return table.parked_among(self._parked.candidates(row.message_id for row in rows))
 
@@ -102,6 +161,9 @@ class Reader:
         first = table.first_waiting(self._floor(held), held)
         if first is not None and first <= floor:  # It may have been retried before it was indexed.
             return
+        self._set_floor(held, floor)
+
+    def _set_floor(self, held: Held, floor: int) -> None:
         self._floors.pop(held, None)
         self._floors[held] = floor
         if len(self._floors) > _FLOORS_MAX:

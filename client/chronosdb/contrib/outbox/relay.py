@@ -93,11 +93,14 @@ class Relay:
         if not self.reader.has_work(table, self._held()):
             return False
         with table.turn() as mine:
-            if mine:
-                rows = self.reader.stamped(table, self._held())
-                if not rows or self._settle(table, rows):
-                    self._stamp(table)
-            return mine
+            if not mine:
+                return False
+            rows = self.reader.stamped(table, self._held())
+            if rows and not self._settle(table, rows):
+                return True
+            self._stamp(table)
+        self.reader.stamp_committed()
+        return True
 
     def _stamp(self, table: Table) -> None:
         """Stamp the next batch. After a hold, that is one row, which the node can refuse quickly."""

@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from itertools import accumulate
+from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -111,6 +112,12 @@ def _except(column: str, values: Collection[str]) -> str:
 
 def _among(ids: Iterable[int]) -> str:
     return f"id IN ({', '.join(map(str, ids))})"
+
+
+def _exactly(ids: Sequence[int]) -> str:
+    """Return the condition for some sorted ids. A row may commit in any gap between them."""
+    has_gaps = ids[-1] - ids[0] >= len(ids)
+    return _among(ids) if has_gaps else f"id BETWEEN {ids[0]} AND {ids[-1]}"
 
 
 def _of_batch(batch: str) -> str:
@@ -219,6 +226,16 @@ class Table:
         if self._is_postgresql:
             return "".join(self._tables("="))
         return f"chronos_outbox in {self._sql('PRAGMA database_list')[0][2]}"
+
+    def identity(self) -> object:
+        """Return a value that differs for another server, database, table or file."""
+        if not self._is_postgresql:
+            path = self._sql("PRAGMA database_list")[0][2]
+            return path and Path(path).stat().st_ino
+        return self._sql(
+            "SELECT pg_postmaster_start_time(), current_database(),"
+            " to_regclass('chronos_outbox')::oid"
+        )
 
     def namesakes(self) -> list[str]:
         """Return up to ten outbox tables in other schemas of the database."""
@@ -332,28 +349,32 @@ class Table:
             return _age_s(self._first("created_ms", after, "error IS NULL"))
 
     def stamp(
-        self, name: str, limit: int, held: Collection[str] = (), after: int = 0
+        self,
+        name: str,
+        limit: int,
+        held: Collection[str] = (),
+        after: int = 0,
+        approve: Callable[[dict[int, str]], bool] = bool,
     ) -> str | None:
         """Stamp up to `limit` of the first rows above `after`, except those for the `held` topics.
 
-        Return the batch's id, which begins with `name`, or None if no row waits.
+        Return the batch's id, which begins with `name`. Return None if no row waits, or if `approve`
+        rejects the chosen rows, of which it gets the message ids by their ids.
         """
-        if (first := self.first_waiting(after, held)) is None:
-            return None
-        # This does not begin at `first`, because an earlier row may just have committed.
+        waiting = f"FROM chronos_outbox WHERE id > ? AND error IS NULL{_except('topic', held)}"
         sizes = self._sql(
-            "SELECT id, COALESCE(LENGTH(key), 0) + LENGTH(meta) + LENGTH(payload)"
-            f" FROM chronos_outbox WHERE id > ? AND id < ? AND error IS NULL{_except('topic', held)}"
+            "SELECT id, message_id, COALESCE(LENGTH(key), 0) + LENGTH(meta) + LENGTH(payload)"
+            f" {waiting} AND id < (SELECT id + {_PAGE} {waiting} ORDER BY id LIMIT 1)"
             " ORDER BY id LIMIT ?",
-            *(after, first + _PAGE, *held, limit),
+            *(after, *held, after, *held, limit),
         )
-        if not sizes:
+        count = 1 + bisect_left(list(accumulate(size for _, _, size in sizes)), _BATCH_BYTES)
+        chosen = {row_id: message_id for row_id, message_id, _ in sizes[:count]}
+        if not (chosen and approve(chosen)):
             return None
-        count = 1 + bisect_left(list(accumulate(size for _, size in sizes)), _BATCH_BYTES)
-        ids = [row_id for row_id, _ in sizes[:count]]
+        ids = list(chosen)
         batch = f"{name}:{ids[0]}-{ids[-1]}"
-        has_gaps = ids[-1] - ids[0] >= len(ids)  # A row may have committed in one since.
-        where = _among(ids) if has_gaps else f"id BETWEEN {ids[0]} AND {ids[-1]}"
+        where = _exactly(ids)
         if not self._is_postgresql:  # Without turns, another relay may have been faster.
             where += (
                 " AND error IS NULL"
@@ -364,8 +385,11 @@ class Table:
 
     def stamped(self, after: int = 0) -> list[Row]:
         """Return all rows of the stamped batch, oldest first, if it has one above `after`."""
-        if (batch := self._first("batch", after, "batch IS NOT NULL")) is None:
-            return []
+        batch = self._first("batch", after, "batch IS NOT NULL")
+        return [] if batch is None else self.rows_of(batch)
+
+    def rows_of(self, batch: str) -> list[Row]:
+        """Return the rows that a batch still has, oldest first."""
         rows = self._sql(
             "SELECT id, batch, verb, topic, message_id, key, meta, payload, due_ms, relative,"
             f" expires_ms, created_ms FROM chronos_outbox WHERE {_of_batch(batch)} ORDER BY id",
@@ -375,24 +399,53 @@ class Table:
 
     def parked_between(self, after: int, last: int) -> Iterator[Sequence[Any]]:
         """Yield the id and the message id of each parked row above `after` and up to `last`."""
+        return self._between(after, last, "id, message_id", "error IS NOT NULL")
+
+    def passed_over(
+        self, ids: Sequence[int], held: Collection[str], after: int, waiting_after: int
+    ) -> Iterator[Sequence[Any]]:
+        """Yield the id, message id and error of the rows that those with `ids` would overtake.
+
+        They are the parked rows above `after`, and those above `waiting_after` that are not `held`.
+        """
+        where = (
+            f"NOT {_exactly(ids)} AND (error IS NOT NULL AND id > {after}"
+            f" OR error IS NULL{_except('topic', held)})"
+        )
+        return self._between(waiting_after, ids[-1], "id, message_id, error", where, *held)
+
+    def _between(
+        self, after: int, last: int, columns: str, where: str, *values: object
+    ) -> Iterator[Sequence[Any]]:
         while after < last:
             with self.transaction():
                 rows = self._sql(
-                    "SELECT id, message_id FROM chronos_outbox"
-                    f" WHERE id > ? AND id <= ? AND error IS NOT NULL ORDER BY id LIMIT {_PAGE}",
-                    *(after, last),
+                    f"SELECT {columns} FROM chronos_outbox"
+                    f" WHERE id > ? AND id <= ? AND {where} ORDER BY id LIMIT {_PAGE}",
+                    *(after, last, *values),
                 )
             yield from rows
             after = rows[-1][0] if len(rows) == _PAGE else last
 
     def parked_among(self, ids: Sequence[int]) -> list[Earlier]:
         """Return those of some rows that are parked."""
+        return self._rows_among(ids, "error IS NOT NULL")
+
+    def freed_among(self, ids: Sequence[int]) -> list[Earlier]:
+        """Return those of some rows that are not parked."""
+        return self._rows_among(ids, "error IS NULL")
+
+    def unstamped_among(self, ids: Sequence[int]) -> list[Earlier]:
+        """Return those of some rows that are parked or waiting."""
+        return self._rows_among(ids, "batch IS NULL")
+
+    def _rows_among(self, ids: Sequence[int], where: str) -> list[Earlier]:
         return [
             Earlier(*row)
             for start in range(0, len(ids), _PAGE)
             for row in self._sql(
                 "SELECT id, verb, topic, message_id, key FROM chronos_outbox"
-                f" WHERE {_among(ids[start : start + _PAGE])} AND error IS NOT NULL ORDER BY id"
+                f" WHERE {_among(ids[start : start + _PAGE])} AND {where} ORDER BY id"
             )
         ]
 
