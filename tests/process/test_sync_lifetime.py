@@ -95,6 +95,42 @@ async def test_greenlets_wait_cooperatively_and_leak_nothing(start_node: StartNo
     assert await run(start_node, program, patch) == ("", 8)
 
 
+_EVENTLET = (
+    "import warnings; warnings.simplefilter('ignore'); import eventlet; eventlet.monkey_patch()"
+)
+
+
+async def test_under_eventlet_a_sender_that_never_waits_stores_events(
+    start_node: StartNode,
+) -> None:
+    program = """
+        with db.publisher("t") as publisher:
+            for _ in range(200):
+                eventlet.patcher.original("time").sleep(0.01)
+                publisher.send(b"", after=600)
+            os._exit(0)
+    """
+    _, stored = await run(start_node, program, _EVENTLET)
+    assert stored >= 100
+
+
+async def test_under_eventlet_an_ack_leaves_while_its_caller_computes(
+    start_node: StartNode,
+) -> None:
+    program = """
+        look = (
+            "import sys; from chronosdb.client.sync import connect; db = connect(sys.argv[1])\\n"
+            "while db.group('t', 'g').lag: pass"
+        )
+        db.publish("t", b"")
+        with db.consume("t", group="g") as events:
+            next(events).ack_nowait()
+            # Unlike a patched call, this lets no other greenlet run.
+            assert not os.system(f'timeout 20 {sys.executable} -c "{look}" {address}')
+    """
+    await run(start_node, program, _EVENTLET)
+
+
 async def test_a_selector_that_was_patched_after_the_import_is_used(start_node: StartNode) -> None:
     """eventlet does this. Its green threads would hang in the original selector."""
     program = """

@@ -32,6 +32,12 @@ def has_greenlets() -> bool:
     return _gevent() is not None
 
 
+def has_cooperative_threads() -> bool:
+    """Return whether other threads run only while this one waits, as under gevent or eventlet."""
+    is_patched = getattr(sys.modules.get("eventlet.patcher"), "is_monkey_patched", None)
+    return has_greenlets() or bool(is_patched and is_patched("thread"))
+
+
 def start_daemon(
     function: Callable[[], None], name: str, *, on_end: Callable[[], None] = lambda: None
 ) -> None:

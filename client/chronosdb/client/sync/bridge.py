@@ -17,7 +17,7 @@ import anyio
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
-from chronosdb.client.runtime.threads import has_greenlets
+from chronosdb.client.runtime.threads import has_cooperative_threads
 from chronosdb.client.sync.portal import Call, Portal
 from chronosdb.client.sync.selector import SharedSelector
 
@@ -50,7 +50,7 @@ class Bridge:
 
         A greenlet may not, because the others run only while it waits.
         """
-        return self._portal.can_wait and not has_greenlets()
+        return self._portal.can_wait and not has_cooperative_threads()
 
     def check(self) -> None:
         """Raise the error that `call` would, if the calling thread cannot run operations."""

@@ -8,6 +8,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
 
+import anyio.lowlevel
+
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.sync.bridge import Bridge
@@ -327,5 +329,7 @@ def _ack_nowait(bridge: Bridge, deliveries: list[Delivery]) -> None:
 def _on_loop(bridge: Bridge, function: Callable[[], None]) -> None:
     async def call() -> None:
         function()
+        # Let the writer send what that has queued. Under eventlet, the loop stops with the return.
+        await anyio.lowlevel.checkpoint()
 
     bridge.call(call)
