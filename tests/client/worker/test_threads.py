@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import socket
 import subprocess
 import sys
 import threading
@@ -16,6 +17,7 @@ from asgiref.local import Local
 from asgiref.sync import async_to_sync
 from django.core.cache import CacheHandler
 from django.core.cache.backends.dummy import DummyCache
+from django.core.cache.backends.memcached import PyMemcacheCache
 from django.utils.functional import SimpleLazyObject
 
 from chronosdb.client import Event, Worker, shared_threads
@@ -106,6 +108,43 @@ def test_beside_another_call_a_cache_is_neither_closed_nor_kept():
 
     Context().run(other_call)
     assert closed == []
+
+
+def call_with(cache):
+    with ThreadLocals({}):
+        Local().cache = cache
+
+
+def test_a_dropped_cache_is_closed_when_the_last_call_ends():
+    closed = []
+    cache = DummyCache("", {})
+    cache.close = lambda: closed.append(True)
+
+    def other_call():
+        with ThreadLocals({}):
+            Context().run(call_with, cache)
+            assert closed == []
+
+    Context().run(other_call)
+    assert closed == [True]
+
+
+def test_a_dropped_pool_is_closed_with_its_caches_last_reference():
+    def other_call(listener):
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        cache = PyMemcacheCache(
+            address, {"OPTIONS": {"use_pooling": True, "default_noreply": True}}
+        )
+        cache.set("price", 1)
+        [connection] = cache._cache.clients[address].client_pool.free
+        with ThreadLocals({}):
+            Context().run(call_with, cache)
+            assert connection.sock is not None
+            del cache
+            assert connection.sock is None
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        Context().run(other_call, listener)
 
 
 _CHANGED_ASGIREF = """

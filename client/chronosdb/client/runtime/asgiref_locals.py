@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import logging
 import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
@@ -30,6 +31,7 @@ _NAME: Final = "asgiref.local"
 #: A thread with more starts afresh, because its calls must be creating `Local`s.
 _KEPT_MAX: Final = 64
 _CACHES: Final = "django.core.cache.backends.base"
+_MEMCACHED: Final = "django.core.cache.backends.memcached"
 #: The attributes of a cache that decide which entries a call reads and writes.
 _settings_of: Final = attrgetter("key_prefix", "version", "key_func", "default_timeout")
 
@@ -37,6 +39,8 @@ _log: Final = logging.getLogger("chronosdb.worker")
 
 #: The threads of this process that are in a call.
 _calling: Final[set[ThreadLocals]] = set()
+#: The caches that could not be closed when their calls ended.
+_dropped: Final = weakref.WeakSet[Any]()
 #: Holds the one token of `_exclusively`. Unlike a lock, the queue is not replaced by gevent.
 _token: Final = new_queue()
 _token.put(None)
@@ -76,6 +80,9 @@ class ThreadLocals:
             with _exclusively():
                 if _is_understood():
                     self._keep_caches()
+                while _dropped and not _calling:
+                    with suppress(Exception):
+                        _dropped.pop().close()
 
     def _lend_caches(self) -> None:
         """Before a call: hide the shared clients in its context, and add the thread's caches."""
@@ -195,18 +202,32 @@ def _recycle(alias: str, cache: Any) -> bool:
     """Close a cache, as Django does after a request, and tell whether the next call can use it.
 
     Another running call may be using the cache through a module's variable, or may share its pool.
-    The cache is then neither closed nor kept, and its connections end with its last reference.
+    The cache is then dropped.
     """
     with suppress(Exception):  # The next call then creates a new one.
         base = sys.modules[_CACHES].BaseCache
         if getattr(cache.close, "__func__", None) is not base.close:
             if _calling:
+                _drop(cache)
                 return False
             cache.close()
         settings = sys.modules["django.conf"].settings
         options = settings.CACHES.get(alias, {}) if settings.configured else {}
         return _settings_of(cache) == _settings_of(base(options))
     return False
+
+
+def _drop(cache: Any) -> None:
+    """Have a cache closed once no call runs, or sooner if that can disturb no call.
+
+    Django's memcached caches own their clients, which so can be closed with the cache's last
+    reference. A pooled client is a reference cycle, and would stay open until a full collection.
+    """
+    _dropped.add(cache)
+    memcached = getattr(sys.modules.get(_MEMCACHED), "BaseMemcachedCache", None)
+    client = vars(cache).get("_cache")
+    if memcached and client is not None and type(cache)._cache is memcached._cache:  # noqa: SLF001 - Django has no public name
+        weakref.finalize(cache, client.disconnect_all)
 
 
 def _is_cache(value: object) -> bool:
