@@ -132,6 +132,20 @@ async def test_django_reports_each_failed_attempt_once(server, name, tmp_path, l
     ]
 
 
+@pytest.mark.parametrize("continues", [False, True])
+async def test_each_job_has_a_trace_of_its_own(server, name, tmp_path, continues):
+    """A job that continues its publisher's trace gets that one."""
+    source = f"""
+def act_for(customer):
+    if {continues}:
+        sentry_sdk.continue_trace({{"sentry-trace": 32 * customer + "-" + 16 * "1"}})
+"""
+    await run_tasks(tmp_path, server, name, recipe(None) + source)
+    events = map(json.loads, (tmp_path / "events").read_text().splitlines())
+    traces = {event["contexts"]["trace"]["trace_id"] for event in events}
+    assert len(traces) == (2 if continues else 8)
+
+
 async def test_nothing_is_reported_without_the_call(server, name, tmp_path):
     await run_tasks(tmp_path, server, name, recipe(None).replace("instrument()", ""))
     assert reports(tmp_path) == []

@@ -41,6 +41,7 @@ async def _in_own_scope(job: Job, call_next: Callable[[], Awaitable[object]]) ->
     _IS_REPORTING.set(True)
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
+        scope.set_new_propagation_context()
         scope.set_tag("chronosdb.topic", job.topic)
         scope.set_tag("chronosdb.group", job.group)
         scope.set_tag("chronosdb.handler", job.handler)
