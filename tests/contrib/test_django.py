@@ -21,7 +21,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError, connections, transaction
 from django.db.backends.signals import connection_created
 from django.test import override_settings
-from django.utils import timezone
+from django.utils import timezone, translation
 
 from chronosdb.client import ConnectionLost, sync
 from chronosdb.contrib.outbox.dsn import connect
@@ -420,6 +420,18 @@ def test_a_waiting_retry_delays_a_tests_other_tasks_only_once(jobs, bare, monkey
             jobs.echo.enqueue()
         assert run_tasks() == 4
     assert received.count(None) == 1
+
+
+@pytest.mark.long
+def test_a_tests_task_has_a_workers_language_and_time_zone(jobs, bare):
+    tasks_on = import_module("chronosdb.contrib.django.testing").tasks_on
+    with bare.configured(), tasks_on(bare.server) as run_tasks:
+        result = jobs.leave_traces.enqueue()
+        with translation.override("fr"), timezone.override("Europe/Paris"):
+            run_tasks()
+            assert translation.get_language() == "fr"
+            assert timezone.get_current_timezone_name() == "Europe/Paris"
+        assert finished(result).return_value[1][:2] == [settings.LANGUAGE_CODE, settings.TIME_ZONE]
 
 
 @pytest.mark.long

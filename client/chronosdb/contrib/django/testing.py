@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from django.db import Error, connections
 from django.test import TestCase, override_settings
+from django.utils import timezone, translation
 from typing_extensions import override
 
 from chronosdb.client import ConnectionLost
@@ -84,10 +85,17 @@ def _run_next(backend: ChronosBackend, drained: dict[str, int]) -> bool:
             with topics.db.consume(topic, group=GROUP, mode=mode, credits=1) as events:
                 if (event := events.receive(_RECEIVE_S)) is not None:
                     with event:
-                        copy_context().run(_OwnRunner(backend, "test").run_task, event)
+                        copy_context().run(_run_task, backend, event)
                     return True
             drained[topic] = fired
     return False
+
+
+def _run_task(backend: ChronosBackend, event: SyncDelivery) -> None:
+    """Run a task with a worker's language and time zone, and then restore the test's."""
+    with translation.override(None), timezone.override(None):
+        translation.deactivate()
+        _OwnRunner(backend, "test").run_task(event)
 
 
 def _relay(backend: ChronosBackend) -> None:
