@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
+from chronosdb.client import ChronosError
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import (
@@ -128,3 +130,40 @@ async def test_a_corrupt_journal_stops_the_start_until_the_loss_is_accepted(
     async with client(node) as db:
         stored = [event.message_id async for event in db.replay(TOPIC, by="offset")]
     assert stored == list(before.expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("filler", [0, 12], ids=["last segment", "sealed segment"])
+async def test_the_remedy_for_a_damaged_record_saves_all_others(
+    start_node: StartNode, tmp_path: Path, filler: int
+) -> None:
+    async def succeeds(command: str) -> None:
+        assert (await chronos(*command.split())).code == 0
+
+    node = await start_node("--segment-bytes", "8MiB")
+    names = [f"event-{n:02}" for n in range(20 + filler)]
+    async with client(node) as db:
+        for n, name in enumerate(names):
+            await db.publish(TOPIC, bytes(50_000 if n < 20 else 1_000_000), message_id=name)
+    assert await node.stop() == 0
+    segment, *later = log_files(node)
+    assert bool(later) == bool(filler)
+    flip(segment, segment.read_bytes().index(b"event-03"))
+    await node.start()
+    async with client(node) as db:
+        await db.publish(TOPIC, b"", message_id="in the journal")
+        with pytest.raises(ChronosError, match=f"partition 0 of topic '{TOPIC}'") as failure:
+            await db.get(TOPIC, "event-03")
+    await node.kill()
+    assert str(segment) in failure.value.message
+
+    replay, accept, republish = re.findall(r"`chronos (.*?)`", failure.value.message)
+    await succeeds(replay)
+    folder = segment.parent.rename(tmp_path / "damaged")
+    await succeeds(accept)
+    await node.start()
+    words = republish.replace("FOLDER", str(folder)).split()
+    assert (await chronos(*words, "--server", node.address)).code == 1
+    async with client(node) as db:
+        stored = [event.message_id async for event in db.replay(TOPIC, by="offset")]
+    assert stored == [*names[:3], *names[4:], "in the journal"]

@@ -41,6 +41,7 @@ from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point, Record
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
 from chronosdb.wal.segment_copy import Change, SegmentCopy
+from chronosdb.wal.segment_reader import Gap
 from chronosdb.wal.verify import Problem, VerifyReport, verify
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ __all__ = [
     "DiskFull",
     "Draft",
     "File",
+    "Gap",
     "Journal",
     "KeyValue",
     "LevelKV",

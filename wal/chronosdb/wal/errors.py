@@ -58,6 +58,11 @@ class CorruptRecord(WalError):
         super().__init__(f"no valid record at lsn {lsn}: {why}")
         self.lsn = lsn
         self.why = why
+        #: The file, and what else the log's reader knows.
+        self.context = ""
+
+    def __str__(self) -> str:
+        return super().__str__() + self.context
 
 
 class UnreadableRecord(CorruptRecord):

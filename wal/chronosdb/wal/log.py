@@ -58,13 +58,14 @@ from chronosdb.wal.truncation import (
 from chronosdb.wal.view import Segment, View
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from chronosdb.wal.disk import Disk, File
     from chronosdb.wal.inspection import Inspection
     from chronosdb.wal.options import LogOptions
     from chronosdb.wal.record import Draft, Record
     from chronosdb.wal.recovery import Recovery
+    from chronosdb.wal.segment_reader import Gap
 
 _ORIGIN = Point(lsn=0, offset=0, position=0, ts_ms=0)
 #: A sidecar has up to 1/128 of its segment's size. It is rewritten when the segment has grown by as much.
@@ -160,6 +161,13 @@ class Log(ReadableLog):
         if writable and found.recovery.corruption:
             raise LogCorrupt(found.recovery)
         return cls(disk, directory, options, found, writable=writable)
+
+    def walk(self, lsn: int) -> Iterator[Record | Gap]:
+        """Yield every valid record from `lsn` on, and the damaged ranges between them.
+
+        If the log was opened with a corrupt last segment, that includes records beyond `end_lsn`.
+        """
+        return self._reader.walk(lsn, end_is_lost=bool(self.recovery.corruption))
 
     @property
     def failed(self) -> BaseException | None:

@@ -70,6 +70,8 @@ class LogReader:
         self.corruption: CorruptRecord | None = None
         # The LSN of that failure, kept until the record there is found intact or is replaced.
         self.suspect_lsn: int | None = None
+        # Follows the file in the message of such a failure.
+        self.advice = ""
         # Rebuilt indexes, keyed by (truncation count, segment start, segment end).
         self._rebuilt: dict[tuple[int, Point, Point], SparseIndex] = {}
 
@@ -160,6 +162,19 @@ class LogReader:
         stop = self._checked_stop(view, start, stop_lsn)
         return self._scan_unless_cut(view, start, stop, read_bytes or self.options.scan_bytes)
 
+    def walk(self, lsn: int, *, end_is_lost: bool) -> Iterator[Record | Gap]:
+        view = self.view
+        chunk = self.options.scan_bytes
+        for i in range(view.at(lsn), len(view.segments)):
+            base_lsn = view.segments[i].start.lsn
+            reader = self._segment_reader(view.segments[i])
+            stop = written_end = view.end(i).lsn
+            if end_is_lost and i == len(view.segments) - 1:
+                stop = self._file_end(base_lsn)
+                written_end = reader.written_end(base_lsn, stop, chunk)
+            items = reader.walk(max(lsn, base_lsn), stop, chunk)
+            yield from (item for item in items if item.lsn < written_end)
+
     def at_offset(self, offset: int) -> Record:
         return self._find_in_view(lambda view: self._at_offset(view, offset))
 
@@ -183,8 +198,7 @@ class LogReader:
         start, end = view.segments[i].start, view.end(i)
         stop = end.lsn
         if end_is_lost and i == len(view.segments) - 1:
-            nbytes = self._with_file(start.lsn, start.lsn, lambda file: file.size())
-            stop = start.lsn + nbytes - SEGMENT_HEADER_BYTES
+            stop = self._file_end(start.lsn)
         if not start.lsn <= lsn < stop:
             raise OutOfRange(
                 f"lsn {lsn} is outside the log, which spans {self.start.lsn} to {stop}"
@@ -277,8 +291,7 @@ class LogReader:
                 return find(view)
             except CorruptRecord as corruption:
                 if self.view.cuts == view.cuts:
-                    self.corruption = corruption
-                    self.suspect_lsn = corruption.lsn
+                    self._note_corruption(view, corruption)
                     raise
 
     def _scan_unless_cut(self, view: View, start: int, stop: int, chunk: int) -> Iterator[Record]:
@@ -286,12 +299,21 @@ class LogReader:
             yield from self._scan(view, start, stop, chunk)
         except CorruptRecord as corruption:
             if self.view.cuts == view.cuts:
-                self.corruption = corruption
-                self.suspect_lsn = corruption.lsn
+                self._note_corruption(view, corruption)
                 raise
             raise OutOfRange(
                 f"lsn {corruption.lsn} was removed by a concurrent truncation"
             ) from None
+
+    def _note_corruption(self, view: View, error: CorruptRecord) -> None:
+        base_lsn = view.segments[max(0, view.at(error.lsn))].start.lsn
+        error.context = f", in {layout.segment_path(self.directory, base_lsn)}{self.advice}"
+        self.corruption = error
+        self.suspect_lsn = error.lsn
+
+    def _file_end(self, base_lsn: int) -> int:
+        nbytes = self._with_file(base_lsn, base_lsn, lambda file: file.size())
+        return base_lsn + nbytes - SEGMENT_HEADER_BYTES
 
     def _checked_stop(self, view: View, start: int, stop_lsn: int | None) -> int:
         stop = view.tail.lsn if stop_lsn is None else stop_lsn

@@ -52,6 +52,10 @@ class ReadableLog:
         """The latest corruption found by a read, until `clear_corruption` is called."""
         return self._reader.corruption
 
+    def explain_corruption(self, advice: str) -> None:
+        """End the message of each CorruptRecord that a read raises with some sentences."""
+        self._reader.advice = f". {advice}"
+
     def clear_corruption(self) -> None:
         """Forget the corruption that a read last found."""
         self._reader.corruption = None

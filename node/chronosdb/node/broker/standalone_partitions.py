@@ -217,10 +217,11 @@ class StandalonePartitions(PartitionManager):
         async with self._opening:
             plan = self._opener.opening(identity, info)
             synced = self._guard.synced(identity)
+            remedy = self._guard.remedy_for_damage(identity)
             try:
-                replica = await self._env.heavy.run(plan.open_replica, None, synced.value)
+                replica = await self._env.heavy.run(plan.open_replica, None, synced.value, remedy)
             except LogCorrupt as error:
-                error.add_note(self._guard.remedy)
+                error.add_note(plan.damage_advice(self._guard.remedy))
                 raise
             replica.log.on_synced = lambda lsn, _epoch: synced.set(lsn)
             await self._env.threads.run(synced.set, replica.log.end_lsn)

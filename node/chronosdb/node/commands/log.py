@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import click
 
+from chronosdb.client import Client
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted, json_line
@@ -37,6 +38,7 @@ from chronosdb.raft import RaftError
 from chronosdb.wal import (
     DataDir,
     Disk,
+    Gap,
     LevelKV,
     Log,
     LogCorrupt,
@@ -144,7 +146,7 @@ def republish(app: App, directory: str, topic: str | None) -> None:
     alert until they are republished. DIR is one such log, or a data directory to process them all.
     The node may be running. Events keep their ids, keys, headers and due times; lost cancellations
     and reschedules are reapplied. It is safe to rerun after an interruption. Exits with code 1 if
-    the cluster rejects an event.
+    the cluster rejects an event, or if damaged records had to be skipped.
     """
     disk = _journaled_disk(app.output.note)
     chosen = _to_republish(disk, directory, topic)
@@ -167,10 +169,7 @@ def republish(app: App, directory: str, topic: str | None) -> None:
         if app.json:
             app.output.json({"directory": path, "topic": target, **asdict(report)})
         else:
-            summary = (
-                f"{path}: {counted(report.published, 'event')} republished to {target},"
-                f" {report.duplicates:,} already there, {report.changed:,} cancelled or rescheduled"
-            )
+            summary = _summary(path, target, report)
             app.output.text([summary, *(f"  rejected: {reason}" for reason in report.reasons)])
     if rejected:
         raise Failure(
@@ -236,14 +235,27 @@ def _to_republish(disk: Disk, directory: str, topic: str | None) -> dict[str, Ma
     return {path: one for path, one in found.items() if one and not is_republished(disk, path)}
 
 
+def _summary(path: str, topic: str, report: Report) -> str:
+    return (
+        f"{path}: {counted(report.published, 'event')} republished to {topic},"
+        f" {report.duplicates:,} already there, {report.changed:,} cancelled or rescheduled"
+    )
+
+
 def _republish(app: App, disk: Disk, path: str, topic: str, from_lsn: int) -> Report:
+    async def run(client: Client) -> tuple[Report, set[Gap]]:
+        republisher = Republisher(client, topic, reader, from_lsn)
+        return await republisher.run(lambda nbytes: advance(nbytes, "")), republisher.gaps
+
     reader = Log.open(disk, path, LogOptions(), log_id=None, writable=False)
     try:
         with app.output.progress("republishing", reader.end_lsn - reader.start_lsn) as advance:
-            report = app.run(
-                lambda client: Republisher(client, topic, reader, from_lsn).run(
-                    lambda nbytes: advance(nbytes, "")
-                )
+            report, gaps = app.run(run)
+        if gaps:
+            raise Failure(
+                f"{_summary(path, topic, report)}, {report.rejected:,} rejected. That is all but"
+                f" {counted(len(gaps), 'damaged range')} of the log, whose events, cancels and"
+                f" reschedules are lost; see `chronos log verify {path}`"
             )
         if reader.recovery.corruption:
             raise LogCorrupt(reader.recovery)

@@ -18,7 +18,7 @@ from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.producers import Producers
-from chronosdb.wal import Log, MemoryKV, Record
+from chronosdb.wal import Gap, Log, MemoryKV, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import ERASED, TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
@@ -66,13 +66,14 @@ class Republisher:
         #: The ids of the restored dead letters, which must be retried again.
         self._letters: list[str] = []
         self._report = Report()
+        #: The damaged ranges that `run` has skipped.
+        self.gaps: set[Gap] = set()
 
     async def run(self, advance: Callable[[int], None]) -> Report:
         """Republish the log's events, reporting bytes processed to the `advance` callback.
 
         Raises:
             ChronosError: the cluster is unavailable, or the topic does not exist.
-            CorruptRecord: the log is corrupt.
         """
         self._read_changes()
         self._read_transactions()
@@ -84,7 +85,7 @@ class Republisher:
         advance(from_lsn - self._log.start_lsn)
         events: list[Event] = []
         nbytes = 0
-        for record in self._log.scan(from_lsn):
+        for record in self._records(from_lsn):
             for offset, batch, index, logged_due_ms in _events_in(record):
                 due_ms = self._changes.get(offset, logged_due_ms)
                 if self._newest.get(batch.message_id(index), offset) > offset:
@@ -115,11 +116,18 @@ class Republisher:
             self._report.reject(f"offset {offset}", "cancelled or rescheduled, but not in this log")
         return self._report
 
+    def _records(self, lsn: int) -> Iterator[Record]:
+        for item in self._log.walk(lsn):
+            if isinstance(item, Gap):
+                self.gaps.add(item)
+            else:
+                yield item
+
     def _read_transactions(self) -> None:
         """Find the ids that may have been replaced, and reject effects that were not relayed."""
         outbox = EffectOutbox(MemoryKV())
         producers = Producers(MemoryKV(), self._log, outbox)
-        for record in self._log.scan(self._start.lsn):
+        for record in self._records(self._start.lsn):
             if _may_replace(record):
                 self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))
             for part in records.parts(record):
@@ -134,7 +142,7 @@ class Republisher:
                     self._report.reject(message_id.decode(errors="replace"), reason)
 
     def _read_changes(self) -> None:
-        for record in records.flatten(self._log.scan(self._start.lsn)):
+        for record in records.flatten(self._records(self._start.lsn)):
             if record.kind == Kind.CANCEL:
                 self._changes.update(dict.fromkeys(records.read_cancel(record).tolist()))
             elif record.kind == Kind.MOVE:

@@ -58,6 +58,17 @@ class StandaloneGuard:
             f" `chronos log replay {data_dir.path} --accept-loss`"
         )
 
+    def remedy_for_damage(self, identity: PartitionId) -> str:
+        """Return what an operator can do about a damaged record in the middle of a log."""
+        return (
+            "Restore a backup. Or, to keep the other records: stop the node, run"
+            f" `chronos log replay {self._data_dir.path}`, move the folder"
+            f" {self._data_dir.partition(identity.directory)} out of the data directory, run"
+            f" `chronos log replay {self._data_dir.path} --accept-loss`, start the node, and run"
+            f" `chronos log republish FOLDER --topic {identity.topic}`. Events that were acked are"
+            " then delivered again"
+        )
+
     def check_raft(self, replica: Replica) -> None:
         """Raise DataLost if the metadata journal is shorter than it was."""
         if replica.last_index < self._raft_index.value:

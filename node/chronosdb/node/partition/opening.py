@@ -47,6 +47,7 @@ logger = logging.getLogger(__name__)
 _FINGERPRINTS: Final = 16
 #: The size limit of a HIDE record, which keeps the work of applying one to some milliseconds.
 _HIDE_BYTES: Final = 64 * 1024
+_REPAIR: Final = "The node repairs it if an intact replica is running; otherwise restore a backup"
 
 
 @dataclass(slots=True)
@@ -95,13 +96,15 @@ class OpenPartition:
         """The partition's part of the views."""
         return self.views.namespaced(self.identity.log_id)
 
-    def open_replica(self, committed_lsn: int | None, synced_lsn: int = 0) -> OpenReplica:
+    def open_replica(
+        self, committed_lsn: int | None, synced_lsn: int = 0, remedy: str = _REPAIR
+    ) -> OpenReplica:
         """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
 
         `committed_lsn` is None if there are no other replicas, and the whole log is then applied.
         In that case, a log that ends before `synced_lsn`, or before its checkpoint says, is
         corrupt. With other replicas it opens, and the caller has the missing records copied from
-        them.
+        them. An error about a damaged record ends with `remedy`.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -119,6 +122,7 @@ class OpenPartition:
         log = self._open_log(
             store, max(checkpointed_lsn, synced_lsn) if committed_lsn is None else 0
         )
+        log.explain_corruption(self.damage_advice(remedy))
         state = PartitionState(
             log,
             identity.log_id,
@@ -148,6 +152,11 @@ class OpenPartition:
             raise
         log.release_files()
         return OpenReplica(log, state, epochs, checkpointed_lsn)
+
+    def damage_advice(self, remedy: str) -> str:
+        """Return the sentences that follow an error about the log's files."""
+        identity = self.identity
+        return f"That is partition {identity.partition} of topic {identity.topic!r}. {remedy}"
 
     def _open_log(self, store: KeyValue, known_lsn: int) -> Log:
         """Open the log, and warn of a torn write or of lost records.
