@@ -100,6 +100,7 @@ async def until_the_loop_was_measured(address: str) -> None:
 @pytest.mark.long
 async def test_metrics_match_the_workload_and_the_documentation(start_node: StartNode) -> None:
     address = await tell_a_story(start_node)
+    await http_get(address, "/api/v1/topics")
     status, text = await http_get(address, "/metrics")
     assert status == 200
     assert described(text) == documented()

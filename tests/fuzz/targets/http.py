@@ -17,7 +17,13 @@ from chronosdb.node.api.webhooks.definition import OwnHeaders
 from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.http import paging
 from chronosdb.node.frontends.http.exchange import headers_of
-from chronosdb.node.frontends.http.parsing import HeadReader, RequestHead, Unparsable, body_of
+from chronosdb.node.frontends.http.parsing import (
+    HeadReader,
+    RequestHead,
+    Unparsable,
+    body_of,
+    take_short_head,
+)
 from chronosdb.node.frontends.http.receipts import decode_receipts
 from chronosdb.node.frontends.http.routes import (
     dead_letters,
@@ -74,7 +80,7 @@ def _parsed(data: bytes, step: int) -> list[tuple[RequestHead, bytes]]:
             buffer += data[start : start + step]
             while buffer:
                 if head is None:
-                    if (head := reader.take(buffer)) is None:
+                    if (head := take_short_head(buffer) or reader.take(buffer)) is None:
                         break
                     body = body_of(head.headers)
                     content = b""

@@ -19,14 +19,15 @@ class Timeouts:
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self._deadlines = OrderedDict[Callable[[], None], float]()
-        self._is_running = False
+        #: Reads trio's clock; None unless `_run` is running.
+        self._now_s: Callable[[], float] | None = None
 
     def start(self, on_timeout: Callable[[], None]) -> None:
         """Call `on_timeout` after the timeout, unless `stop` comes first."""
-        self._deadlines[on_timeout] = trio.current_time() + self.timeout_s
-        if not self._is_running:
-            self._is_running = True
+        if self._now_s is None:
+            self._now_s = trio.lowlevel.current_clock().current_time
             trio.lowlevel.spawn_system_task(self._run)
+        self._deadlines[on_timeout] = self._now_s() + self.timeout_s
 
     def stop(self, on_timeout: Callable[[], None]) -> None:
         """Forget a wait that has ended."""
@@ -40,4 +41,4 @@ class Timeouts:
             for _ in range(_BATCH):
                 if deadlines and next(iter(deadlines.values())) <= now_s:
                     deadlines.popitem(last=False)[0]()
-        self._is_running = False
+        self._now_s = None

@@ -23,6 +23,7 @@ from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.input_buffer import InputBuffer
 from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.node.workers.ready_message import ReadyMessage
 
 _CONNECT_S: Final = 2.0
@@ -76,7 +77,6 @@ class _Link:
         line = f"{exchange.method} {exchange.path}?".encode() + exchange.query + b" HTTP/1.1"
         data = encode_head(line, headers) + body
         rest = data[self.stream.send_now(data) :]
-        exchange.scope.relative_deadline = _EXCHANGE_S
         with exchange.scope:
             if not (rest or exchange.has_more_body):
                 self.is_sent = True
@@ -132,6 +132,7 @@ class WorkerProxy:
     def __init__(self, workers: Sequence[Destination], network: Network, secret: bytes) -> None:
         self._workers = workers
         self._turn = 0
+        self._timeouts = Timeouts(_EXCHANGE_S)
         self._network = network
         self._secret = secret
         self._idle: dict[str, list[_Link]] = defaultdict(list)
@@ -146,9 +147,11 @@ class WorkerProxy:
                 break
         else:
             raise HttpError(503, "overloaded", "no worker is serving; try again")
+        self._timeouts.start(exchange.scope.cancel)
         try:
             await link.relay(exchange, self._headers(exchange, link.address))
         finally:
+            self._timeouts.stop(exchange.scope.cancel)
             idle = self._idle[worker.name]
             # After an unknown method, the worker may serve the link with its slow fallback.
             is_reusable = link.is_sent and link.is_answered and exchange.method in METHODS

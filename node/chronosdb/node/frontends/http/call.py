@@ -8,12 +8,13 @@ from typing import Final, ParamSpec, TypeVar
 import trio
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
-from chronosdb.node.api.service import Session
+from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
+from chronosdb.wire.messages import SplitTopic
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -26,19 +27,10 @@ _CONCURRENT_PARTITIONS: Final = 16
 class Call:
     """One authenticated request."""
 
-    def __init__(
-        self,
-        name: str,
-        session: Session,
-        env: Environment,
-        *,
-        login_required: bool,
-        may_split: bool,
-    ) -> None:
+    def __init__(self, name: str, session: Session, env: Environment, service: Service) -> None:
         self.session = session
-        self.login_required = login_required
-        #: Whether the cluster's feature level allows splits.
-        self.may_split = may_split
+        self.login_required = service.requires_login
+        self._service = service
         self.now_ms = env.clock.cluster_ms
         self.random = env.random
         #: The header `chronos-warning` of a successful response, unless it is empty.
@@ -49,6 +41,11 @@ class Call:
         self._topic = ""
         self.partition_count = 0
         self._finish_at_s = trio.current_time() + _WORK_S
+
+    @property
+    def may_split(self) -> bool:
+        """Whether the cluster's feature level allows splits."""
+        return self._service.feature_level >= SplitTopic.level
 
     @property
     def has_time(self) -> bool:

@@ -25,9 +25,16 @@ from chronosdb.node.frontends.http.exchange import (
     encode_head,
     lists,
 )
-from chronosdb.node.frontends.http.parsing import HeadReader, RequestHead, Unparsable, body_of
+from chronosdb.node.frontends.http.parsing import (
+    HeadReader,
+    RequestHead,
+    Unparsable,
+    body_of,
+    take_short_head,
+)
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget
 from chronosdb.node.runtime.input_buffer import InputBuffer
+from chronosdb.node.runtime.reusable_scope import ReusableScope
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.runtime.timeouts import Timeouts
 
@@ -55,6 +62,7 @@ class Connection:
         self.stream = stream
         self.remote = remote
         self.input = InputBuffer(stream)
+        self.scope = ReusableScope()
 
     async def run(self) -> None:
         """Serve requests until the connection is to be closed.
@@ -68,6 +76,8 @@ class Connection:
                     await trio.lowlevel.checkpoint()
         except Disconnected:
             return
+        finally:
+            self.scope.close()
         if self.input.data and not self.input.has_ended:
             await self._linger()
 
@@ -102,6 +112,8 @@ class Connection:
         try:
             if not (buffer or await self.input.fill()):
                 raise Disconnected
+            if (head := take_short_head(buffer)) is not None:
+                return head
             reader = HeadReader()
             while (head := reader.take(buffer)) is None:
                 if not await self.input.fill():
@@ -126,6 +138,8 @@ class _Exchange(Exchange):
     def __init__(self, connection: Connection, head: RequestHead) -> None:
         method, target, headers, is_old = head
         super().__init__(method, target, headers, connection.remote, connection.port.output)
+        connection.scope.reset()
+        self.scope = connection.scope
         self._connection = connection
         self._body = body_of(headers)
         self.has_more_body = self._body.has_more

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing
 from typing import Final, NamedTuple, TypeAlias
 
@@ -11,6 +11,7 @@ import trio
 
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
+from chronosdb.node.runtime.reusable_scope import ReusableScope
 
 #: A client that takes longer to read a response is disconnected.
 SEND_TIMEOUT_S: Final = 30.0
@@ -39,6 +40,9 @@ class Remote(NamedTuple):
 class Exchange(ABC):
     """A request whose head has arrived. The server closes the connection unless it is answered."""
 
+    #: For the work that should end when the client disconnects. The server cancels it then. A
+    #: handler may enter it once, and not within a cancel scope or nursery of its own.
+    scope: trio.CancelScope | ReusableScope
     #: Whether `receive` has more to return.
     has_more_body = True
     #: The template of the route that serves the request, for metrics; None if another process does.
@@ -49,7 +53,12 @@ class Exchange(ABC):
     unsent_bytes = 0
 
     def __init__(
-        self, method: str, target: bytes, headers: Headers, remote: Remote, output: Budget
+        self,
+        method: str,
+        target: bytes,
+        headers: Mapping[bytes, bytes],
+        remote: Remote,
+        output: Budget,
     ) -> None:
         self.method = method
         path, _, self.query = target.partition(b"?")
@@ -59,8 +68,6 @@ class Exchange(ABC):
         self.remote = remote
         #: The headers that the response gets unless it has its own of the same names.
         self.default_headers: Headers = {}
-        #: For the work that should end when the client disconnects. The server cancels it then.
-        self.scope = trio.CancelScope()
         self.is_abandoned = False
         self._output = output
 

@@ -91,6 +91,7 @@ class _Exchange(Exchange):
     def __init__(self, scope: _Message, send: _Send, remote: Remote, output: Budget) -> None:
         target = scope["raw_path"] + b"?" + scope["query_string"]
         super().__init__(scope["method"], target, headers_of(scope["headers"]), remote, output)
+        self.scope = trio.CancelScope()
         self._send = send
         self._to_body, self._body = trio.open_memory_channel[_Message](0)
         #: The message that begins the response, until it is sent.

@@ -70,6 +70,7 @@ class Guard:
             self._counts.add(exchange)
 
     def _check(self, exchange: Exchange) -> None:
+        headers = exchange.headers
         if self._disabled is not None:
             raise HttpError(
                 404,
@@ -78,10 +79,9 @@ class Guard:
             )
         # Publishers choose a webhook's body, so a webhook must not reach this API. The check uses
         # the header, because a node does not know every address that leads to this port.
-        if exchange.header(b"user-agent") == WEBHOOK_AGENT:
+        if headers.get(b"user-agent") == WEBHOOK_AGENT.encode():
             raise HttpError(403, "foreign_origin", "a webhook may not call the API of a node")
         host = exchange.header(b"host").lower()
-        origin = exchange.header(b"origin").lower()
         if not self._is_own(host):
             raise HttpError(
                 421,
@@ -89,10 +89,11 @@ class Guard:
                 f"the Host header {quoted(host)} does not name this node; if it should, add the"
                 " name to the setting http_hosts",
             )
-        if not origin or exchange.path.startswith("/static/"):
+        if not headers.get(b"origin") or exchange.path.startswith("/static/"):
             # Static files hold no data. Browsers send an Origin for scripts, without which the page
             # could not show the refusal below.
             return
+        origin = exchange.header(b"origin").lower()
         # A proxy may have terminated TLS, so an https origin also matches a plaintext request.
         if origin not in {f"{exchange.remote.scheme}://{host}", f"https://{host}"}:
             raise HttpError(

@@ -8,6 +8,8 @@ still there for `fallback.py`. Nor can the parser skip a body, as it would after
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final, NamedTuple, final
 
 import httptools
@@ -16,6 +18,7 @@ from chronosdb.node.frontends.http.exchange import Headers, headers_of
 
 #: Also the limit on trailers. A cursor in a URL grows with the partition count.
 MAX_HEAD_BYTES: Final = 64 * 1024
+_SHORT_HEAD_BYTES: Final = 1024
 _LENGTH_DIGITS: Final = 18
 _HEAD_END: Final = b"\r\n\r\n"
 _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n"
@@ -37,7 +40,7 @@ class RequestHead(NamedTuple):
 
     method: str
     target: bytes
-    headers: Headers
+    headers: Mapping[bytes, bytes]
     is_old: bool
 
 
@@ -98,6 +101,24 @@ class HeadReader:
             raise Unparsable
         del buffer[:end]
         return RequestHead(method.decode(), found.target, headers, is_old)
+
+
+def take_short_head(buffer: bytearray) -> RequestHead | None:
+    """Like `HeadReader.take`, for a short head that has arrived whole. Return None for any other.
+
+    A client sends the same few heads again and again, so each is parsed only once.
+    """
+    if (last := buffer.find(_HEAD_END, 0, _SHORT_HEAD_BYTES)) < 0:
+        return None
+    end = last + len(_HEAD_END)
+    head = _parse_whole(bytes(buffer[:end]))
+    del buffer[:end]
+    return head
+
+
+@lru_cache(maxsize=512)
+def _parse_whole(head: bytes) -> RequestHead | None:
+    return HeadReader().take(bytearray(head))
 
 
 def _is_unusual(headers: Headers, *, is_old: bool) -> bool:
@@ -188,7 +209,7 @@ class ChunkedBody:
         return part
 
 
-def body_of(headers: Headers) -> SizedBody | ChunkedBody:
+def body_of(headers: Mapping[bytes, bytes]) -> SizedBody | ChunkedBody:
     """Return the reader for the body that follows a head which the parser has accepted."""
     if b"transfer-encoding" in headers:
         return ChunkedBody()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from codecs import BOM_UTF8
+from collections.abc import Mapping
 from contextlib import nullcontext
 from functools import cache
 from typing import Any, Final
@@ -19,7 +21,6 @@ from chronosdb.node.frontends.http.models import with_objects
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.timeouts import Timeouts
-from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)
@@ -30,7 +31,6 @@ _BODY_TIMEOUT_S: Final = 30.0
 #: Limits on all requests in progress, including long polls.
 _REQUESTS_MAX: Final = 4096
 _BUFFERED_BYTES_MAX: Final = 128 * 1024 * 1024
-_NO_TURN: Final = nullcontext()
 
 
 class _Request:
@@ -58,6 +58,8 @@ class Requests:
         self._service = service
         self._env = env
         self._timeouts = cache(Timeouts)
+        #: A request leaves no state in its session, so those without a login share one.
+        self._anonymous = service.session(ANONYMOUS)
         self._count = 0
         self._buffered_bytes = 0
 
@@ -85,23 +87,21 @@ class Requests:
         exchange = request.exchange
         service = self._service
         timeouts = self._timeouts(endpoint.timeout_s)
-        session = await self._login(request)
+        session = await self._login(request) if service.requires_login else self._anonymous
         session.forwards = True
         self._count += 1
         try:
-            body = await self._read_body(request)
-            arguments = endpoint.arguments(parameters, exchange.query, body)
-            call = Call(
-                endpoint.handler.__name__,
-                session,
-                self._env,
-                login_required=service.requires_login,
-                may_split=service.feature_level >= m.SplitTopic.level,
-            )
+            body = self._admit(request, exchange.receive_now())
+            if exchange.has_more_body:
+                body = await self._read_rest(request, bytearray(body))
+            arguments = endpoint.arguments(parameters, exchange.query, body.removeprefix(BOM_UTF8))
+            call = Call(endpoint.handler.__name__, session, self._env, service)
             timeouts.start(exchange.scope.cancel)
-            with exchange.scope, await service.output.turn() if endpoint.bulk else _NO_TURN:
-                await self._env.clock.wait_for_votes()
-                result = await endpoint.handler(call, **arguments)
+            with exchange.scope:
+                if endpoint.bulk or self._env.clock.awaits_votes():
+                    result = await self._wait_and_handle(endpoint, call, arguments)
+                else:
+                    result = await endpoint.handler(call, **arguments)
                 if call.warning:
                     request.response_headers[b"chronos-warning"] = _header_text(call.warning)
                 return result
@@ -109,20 +109,26 @@ class Requests:
             timeouts.stop(exchange.scope.cancel)
             self._count -= 1
             self._buffered_bytes -= request.size
-            session.close()
+            if session is not self._anonymous:
+                session.close()
         if exchange.is_abandoned:
             raise Disconnected
         if request.revocation:
             raise AuthError(request.revocation)
         raise Timeout(f"no result within {endpoint.timeout_s:g} s; a change may still take effect")
 
+    async def _wait_and_handle(
+        self, endpoint: Endpoint, call: Call, arguments: dict[str, Any]
+    ) -> Any:
+        with await self._service.output.turn() if endpoint.bulk else nullcontext():
+            await self._env.clock.wait_for_votes()
+            return await endpoint.handler(call, **arguments)
+
     async def _login(self, request: _Request) -> Session:
-        if not self._service.requires_login:
-            return self._service.session(ANONYMOUS)
         credentials = request.exchange.credentials()
         anonymous = not (credentials.token or credentials.certificate_name)
         if anonymous and request.endpoint.public:
-            return self._service.session(ANONYMOUS)
+            return self._anonymous
         try:
             return await self._service.login(credentials, on_revoked=request.revoke)
         except Overloaded as error:
@@ -132,19 +138,13 @@ class Requests:
                 raise
         raise AuthError("this node requires authentication: send `Authorization: Bearer TOKEN`")
 
-    async def _read_body(self, request: _Request) -> bytes:
-        exchange = request.exchange
-        body = self._admit(request, exchange.receive_now())
-        if exchange.has_more_body:
-            whole = bytearray(body)
-            with trio.move_on_after(_BODY_TIMEOUT_S) as timeout:
-                while exchange.has_more_body:
-                    whole += self._admit(request, await exchange.receive())
-            if timeout.cancelled_caught:
-                detail = f"the request body did not arrive within {_BODY_TIMEOUT_S:g} s"
-                raise HttpError(408, "timeout", detail)
-            body = bytes(whole)
-        return body.removeprefix(b"\xef\xbb\xbf")  # A byte order mark.
+    async def _read_rest(self, request: _Request, body: bytearray) -> bytes:
+        with trio.move_on_after(_BODY_TIMEOUT_S):
+            while request.exchange.has_more_body:
+                body += self._admit(request, await request.exchange.receive())
+            return bytes(body)
+        detail = f"the request body did not arrive within {_BODY_TIMEOUT_S:g} s"
+        raise HttpError(408, "timeout", detail)
 
     def _admit(self, request: _Request, part: bytes) -> bytes:
         """Count a part of a body against the limits, and return it."""
@@ -157,7 +157,7 @@ class Requests:
         return part
 
 
-def _check_body(headers: Headers, size: int) -> None:
+def _check_body(headers: Mapping[bytes, bytes], size: int) -> None:
     if size > MAX_BODY_BYTES:
         detail = f"the request body exceeds {MAX_BODY_BYTES} bytes; send fewer events at a time"
         raise HttpError(413, "too_large", detail)

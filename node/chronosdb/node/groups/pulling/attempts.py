@@ -20,22 +20,27 @@ def ack_attempts(
     client may be handling the event.
     """
     wanted = set(attempts)
-    acked = RunSet((position, position + 1) for position, _ in sorted(wanted))
-    held = RunSet(
-        (position, position + 1)
-        for run in acked
+    acked = {position for position, _ in wanted}
+    held = {
+        position
+        for run in _runs(acked)
         for start, stop, lease in group.queue.leases(*run)
         for position in range(start, stop)
         if lease.member == member.id and (position, lease.attempt) in wanted
-    )
-    late = [gap for run in acked for gap in held.gaps(*run)]
+    }
+    late = acked - held
     writes = []
-    for runs, holder in ((list(held), member.id), (late, FORMER_HOLDER)):
-        if runs:
+    for positions, holder in ((held, member.id), (late, FORMER_HOLDER)):
+        if positions:
             written = Future[ChronosError | None]()
-            group.ack(runs, written.set, member=holder)
+            group.ack(_runs(positions), written.set, member=holder)
             writes.append(written)
     return writes
+
+
+def _runs(positions: set[int]) -> list[tuple[int, int]]:
+    runs = [(position, position + 1) for position in sorted(positions)]
+    return runs if len(runs) == 1 else list(RunSet(runs))
 
 
 def delay_of_at_least(group: Group, position: int, least_ms: int) -> int | None:

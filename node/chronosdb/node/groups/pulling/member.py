@@ -51,7 +51,8 @@ class PullMember:
         self.used_s = trio.current_time()
         self._group = request.group
         self._frames: list[m.Deliver] = []
-        self._taking = trio.Lock()
+        self._nbytes = 0
+        self._taking = trio.Semaphore(1)
         self._waiters = trio.lowlevel.ParkingLot()
         #: The current wait of each node.
         self._watches: dict[str, trio.CancelScope] = {}
@@ -107,7 +108,7 @@ class PullMember:
         member = self.subscription
         worker = request.worker
         await trio.lowlevel.checkpoint_if_cancelled()
-        if self._taking.locked():
+        if not self._taking.value:
             await self._taking.acquire()
         else:
             self._taking.acquire_nowait()
@@ -127,6 +128,7 @@ class PullMember:
                 member.credits = 0
                 member.cooperative = False
                 self._frames = []
+                self._nbytes = 0
                 if worker and request.serial:
                     self._history.record(worker, frames)
             if is_large:
@@ -295,12 +297,14 @@ class PullMember:
 
     def _offered(self) -> bool:
         """Report capacity. A dispatcher asks whenever it has an event, so this wakes the waiters."""
-        self._waiters.unpark_all()
+        if self._waiters:
+            self._waiters.unpark_all()
         return self._has_room()
 
     def _has_room(self) -> bool:
-        return sum(len(frame.batch) for frame in self._frames) < PULL_BYTES
+        return self._nbytes < PULL_BYTES
 
     def _receive(self, message: m.Message) -> None:
         if isinstance(message, m.Deliver):
             self._frames.append(message)
+            self._nbytes += len(message.batch)

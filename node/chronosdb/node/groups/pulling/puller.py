@@ -211,7 +211,8 @@ class Puller:
     async def _prepare(self, topic: str) -> None:
         if self._fanout.has_peers:
             require_level(self._metadata.view, FeatureLevel.V1, "pulling events")
-        await self._broker.lookup(partial(self._broker.topic, topic))
+        if topic not in self._metadata.view.topics:
+            await self._broker.lookup(partial(self._broker.topic, topic))
         await self._broker.ensure_open(topic)
 
     def _leaders(self, topic: str) -> list[str]:

@@ -36,6 +36,7 @@ from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 #: The member has this name on every node, so that it is listed once.
 _MEMBER: Final = "chronos.http"
 _IDLE_S: Final = 1.0
+_MODES: Final[dict[str, PullMode]] = {mode: mode for mode in get_args(PullMode)}
 #: Beyond this many waiting groups another node has to poll, so that its other requests get through.
 WATCHES_MAX: Final = 64
 
@@ -79,7 +80,8 @@ class PullServer:
     async def _pull(self, node: str, request: Pull) -> Pulled:
         self._check_lease()
         key = (request.topic, request.group)
-        with await self._member(key, request.mode or "shared", request.start) as member:
+        mode = request.mode or "shared"
+        with self._current(key) or await self._join(key, mode, request.start) as member:
             if request.limit or request.serial:
                 return Pulled(await member.take(request), ready=False)
             if node == self._me or self._watches[node] < WATCHES_MAX:
@@ -92,14 +94,18 @@ class PullServer:
 
     async def _settle(self, _node: str, request: SettleLeases) -> LeasesLost:
         key = (request.topic, request.group)
-        with await self._member(key, await self._mode(key), "earliest") as member:
+        with self._current(key) or await self._join(
+            key, await self._mode(key), "earliest"
+        ) as member:
             leader = self._broker.partition(request.topic, request.partition)
             return await member.settle(leader, request)
 
     async def _extend(self, _node: str, request: ExtendLeases) -> LeasesExtended:
         key = (request.topic, request.group)
         results = {}
-        with await self._member(key, await self._mode(key), "earliest") as member:
+        with self._current(key) or await self._join(
+            key, await self._mode(key), "earliest"
+        ) as member:
             for index, leases in request.leases.items():
                 find = partial(self._broker.partition, request.topic, index)
                 try:
@@ -133,10 +139,8 @@ class PullServer:
             else None
         )
 
-    async def _member(self, key: GroupKey, mode: str, start: str | int) -> PullMember:
-        """Return the group's member, which joins first if necessary."""
-        if member := self._current(key):
-            return member
+    async def _join(self, key: GroupKey, mode: str, start: str | int) -> PullMember:
+        """Return a new member of the group, unless another request has just made one."""
         async with self._joining.exclusive(key):
             if (member := self._current(key)) is None:
                 await self._broker.lookup(partial(self._broker.topic, key[0]))
@@ -152,10 +156,8 @@ class PullServer:
 
 def pull_mode(group: str, mode: str) -> PullMode:
     """Return an existing group's mode, or raise Conflict if it cannot be pulled from."""
-    known: PullMode
-    for known in get_args(PullMode):
-        if known == mode:
-            return known
+    if mode in _MODES:
+        return _MODES[mode]
     raise Conflict(
         f"group {group!r} has the mode {mode!r}, which assigns partitions to connected consumers;"
         " pull from a 'shared' or 'fair' group, or a 'keyed' one to keep each key's order"

@@ -40,6 +40,8 @@ class PullSubscription(Subscription):
         self.puller: m.WorkerInfo | None = None
         #: The process that last pulled an event, by partition and position.
         self._holders = defaultdict[int, dict[int, m.WorkerInfo]](dict)
+        #: The number of events that were delivered since `forget_ended` last looked.
+        self._delivered = 0
         #: When no worker has an event of a partition in its buffer any more.
         self._emptied_s: dict[int, float] = {}
         #: The same, for the events that were sent before the last `take_back`.
@@ -67,6 +69,7 @@ class PullSubscription(Subscription):
         holders.update(dict.fromkeys(message.positions.cast("q"), self.puller or self.worker))
         if self.cooperative:
             self._emptied_s[message.partition] = trio.current_time() + _BUFFERED_S
+        self._delivered += count
         super().deliver(message, count)
 
     def pulled_by_others(
@@ -85,6 +88,9 @@ class PullSubscription(Subscription):
 
     def forget_ended(self) -> None:
         """Drop the names of ended leases, once they outnumber the others."""
+        if self._delivered < _STALE_MAX:
+            return
+        self._delivered = 0
         for partition in self.partitions:
             index = partition.id.partition
             queue = partition.deliveries.queue(self.group)
