@@ -67,7 +67,9 @@ async def test_concurrent_requests_get_their_responses(autojump_clock):
 async def test_an_unknown_peer_or_method_fails_immediately(autojump_clock, peer, method, bundled):
     async with _two(autojump_clock) as (a, _, _):
         with trio.fail_after(1), pytest.raises(RpcFailed):
-            await a.request(peer, method, b"", bundled=bundled)
+            await (
+                a.request_bundled(peer, method, b"", 9) if bundled else a.request(peer, method, b"")
+            )
 
 
 @pytest.mark.parametrize(("count", "size", "frames"), [(9, 9, 1), (99, 9, 2), (3, 99_999, 4)])
@@ -83,7 +85,7 @@ async def test_small_requests_of_a_turn_share_frames_and_wait_for_no_other(
         a._soon = turn.append
 
         async def call(method, n):
-            responses[n] = await a.request("b", method, bytes([n]) * size, bundled=True)
+            responses[n] = await a.request_bundled("b", method, bytes([n]) * size, 9)
 
         nursery.start_soon(call, "never", count)
         for n in range(count):
@@ -94,7 +96,9 @@ async def test_small_requests_of_a_turn_share_frames_and_wait_for_no_other(
         await until(lambda: len(responses) == count)
         assert responses == {n: b"a" + bytes([n]) * size for n in range(count)}
         assert len(sent) == frames
-        nursery.cancel_scope.cancel()
+
+        await trio.sleep(9)
+        assert responses[count] is None
 
 
 async def test_losing_a_peer_fails_pending_requests(autojump_clock):

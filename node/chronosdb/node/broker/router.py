@@ -19,7 +19,6 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
@@ -298,20 +297,7 @@ async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], 
     """
     if (timeouts := _TIMEOUTS.get(None)) is None:
         _TIMEOUTS.set(timeouts := Timeouts(RESPONSE_TIMEOUT_MS / 1000))
-    outcomes: list[T | ChronosError] = []
-    ended = Signal()
-
-    def done(outcome: T | ChronosError) -> None:
-        outcomes.append(outcome)
-        ended.set()
-
-    submit(done)
-    timeouts.start(ended.set)
-    try:
-        await ended.wait()
-    finally:
-        timeouts.stop(ended.set)
-    if not outcomes:
+    if not (outcomes := await timeouts.wait(submit)):
         raise timeout_error()
     if isinstance(outcomes[0], ChronosError):
         raise cast("ChronosError", outcomes.pop())  # Its traceback refers to this frame.

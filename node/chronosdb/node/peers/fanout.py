@@ -91,19 +91,24 @@ class Fanout:
         if self._calls is None:
             assert node == self.me, node
             return _expected(node, response_type, await self._dispatch(self.me, message))
-        with trio.move_on_after(within_ms / 1000):
-            if node == self.me:
+        within_s = within_ms / 1000
+        if node == self.me:
+            with trio.move_on_after(within_s):
                 return _expected(node, response_type, await self._dispatch(self.me, message))
+        else:
             envelope = f.encode(f.RequestEnvelope(within_ms, message))
             _check_size(envelope)
-            bundled = bundled and self._view().feature_level >= FeatureLevel.V8
+            body = None
             try:
-                response = f.decode_response(
-                    node, await self._calls.request(node, "request", envelope, bundled=bundled)
-                )
+                if bundled and self._view().feature_level >= FeatureLevel.V8:
+                    body = await self._calls.request_bundled(node, "request", envelope, within_s)
+                else:
+                    with trio.move_on_after(within_s):
+                        body = await self._calls.request(node, "request", envelope)
             except RpcFailed as error:
                 raise Timeout(f"a request to another node failed: {error}; try again") from None
-            return _expected(node, response_type, response)
+            if body is not None:
+                return _expected(node, response_type, f.decode_response(node, body))
         raise Timeout(f"node {node} did not answer within {within_ms} ms; try again")
 
     async def request_all(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cache, partial
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -23,11 +23,12 @@ from chronosdb.node.peers.peers import Peers
 from chronosdb.node.runtime.agenda import Work
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.random_source import RandomSource
+from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The limit on concurrent requests from one peer.
 _IN_FLIGHT_MAX: Final = 512
-#: The most messages in a bundle, and the largest body that waits for one.
+#: The most messages in a bundle, and the largest body that waits for others.
 _BUNDLE_MAX: Final = 64
 _BUNDLED_BYTES: Final = 16 * 1024
 
@@ -74,6 +75,7 @@ class RpcEndpoint:
     ) -> None:
         """`soon` calls back at the end of the present turn, when the bundles are to leave."""
         self._soon = soon
+        self._timeouts = cache(Timeouts)
         self._bundles: dict[str, list[_Request | _Response]] = {}
         self._peers = peers
         self._methods: dict[str, Handler] = {}
@@ -118,19 +120,14 @@ class RpcEndpoint:
         if (waiting := self._waiting.pop(number, None)) is not None:
             waiting[1](None)
 
-    async def request(self, peer: str, method: str, body: bytes, *, bundled: bool = False) -> bytes:
+    async def request(self, peer: str, method: str, body: bytes) -> bytes:
         """Call a method on a peer and return its response.
 
         Raises:
             RpcFailed: the peer is unreachable or rejected the request, or a connection was lost.
         """
         future = Future[bytes | None]()
-        number: int | None
-        if bundled and len(body) <= _BUNDLED_BYTES:
-            self._last = number = self._last + 1
-            self._waiting[number] = (peer, future.set)
-            self._add_to_bundle(peer, _Request(number, method, body))
-        elif (number := self.call(peer, method, body, future.set)) is None:
+        if (number := self.call(peer, method, body, future.set)) is None:
             raise RpcFailed(f"peer {peer} cannot be reached")
         try:
             response = await future.get()
@@ -139,6 +136,24 @@ class RpcEndpoint:
         if response is None:
             raise RpcFailed(f"peer {peer} did not answer")
         return response
+
+    async def request_bundled(
+        self, peer: str, method: str, body: bytes, timeout_s: float
+    ) -> bytes | None:
+        """Like `request`, in a bundle. Return None on a timeout, which should have few values."""
+        self._last = number = self._last + 1
+
+        def submit(on_response: OnResponse) -> None:
+            self._waiting[number] = (peer, on_response)
+            self._add_to_bundle(peer, _Request(number, method, body))
+
+        try:
+            outcome = await self._timeouts(timeout_s).wait(submit)
+        finally:
+            self._waiting.pop(number, None)
+        if outcome == [None]:
+            raise RpcFailed(f"peer {peer} cannot be reached, or did not answer")
+        return outcome[0] if outcome else None
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests, until cancelled."""
@@ -175,10 +190,13 @@ class RpcEndpoint:
 
     def _respond(self, peer: str, number: int, bundled: bool, body: bytes) -> None:
         self._in_flight[peer] -= 1
-        send = self._add_to_bundle if bundled and len(body) <= _BUNDLED_BYTES else self._send
+        send = self._add_to_bundle if bundled else self._send
         send(peer, _Response(number, ok=True, body=body))
 
     def _add_to_bundle(self, peer: str, message: _Request | _Response) -> None:
+        if len(message.body) > _BUNDLED_BYTES:
+            self._send_bundle(peer, [message])
+            return
         bundle = self._bundles.setdefault(peer, [])
         bundle.append(message)
         if len(bundle) == _BUNDLE_MAX:
@@ -188,11 +206,13 @@ class RpcEndpoint:
 
     def _send_bundles(self) -> None:
         while self._bundles:
-            peer, messages = self._bundles.popitem()
-            if not self._peers.send(peer, Channel.CALLS, _encode(_Bundle(messages))):
-                for one in messages:
-                    if isinstance(one, _Request):
-                        self.abandon(one.number)
+            self._send_bundle(*self._bundles.popitem())
+
+    def _send_bundle(self, peer: str, messages: list[_Request | _Response]) -> None:
+        if not self._peers.send(peer, Channel.CALLS, _encode(_Bundle(messages))):
+            for one in messages:
+                if isinstance(one, _Request):
+                    self.abandon(one.number)
 
     def _send(self, peer: str, response: _Response) -> None:
         self._peers.send(peer, Channel.CALLS, _encode(response))

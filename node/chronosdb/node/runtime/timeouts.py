@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final, final
+from typing import Final, TypeVar, final
 
 import trio
+
+from chronosdb.node.runtime.signal import Signal
+
+T = TypeVar("T")
 
 #: How many waits end before other tasks run.
 _BATCH: Final = 16
@@ -32,6 +36,23 @@ class Timeouts:
     def stop(self, on_timeout: Callable[[], None]) -> None:
         """Forget a wait that has ended."""
         self._deadlines.pop(on_timeout, None)
+
+    async def wait(self, submit: Callable[[Callable[[T], None]], None]) -> list[T]:
+        """Call `submit` with a callback. Return that callback's argument, or nothing on a timeout."""
+        outcome: list[T] = []
+        ended = Signal()
+
+        def done(value: T) -> None:
+            outcome.append(value)
+            ended.set()
+
+        submit(done)
+        self.start(ended.set)
+        try:
+            await ended.wait()
+        finally:
+            self.stop(ended.set)
+        return outcome
 
     async def _run(self) -> None:
         deadlines = self._deadlines

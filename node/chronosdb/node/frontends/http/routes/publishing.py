@@ -147,7 +147,8 @@ async def publish(call: Call, topic: Name, query: PublishOptions, body: NewEvent
     With a `message_id`, the request is safe to repeat. `replace` and `if_pending` also need an
     `idempotency_key`.
     """
-    item = _item(body, _new_ids(call, 1)[0], query, call.now_ms())
+    now_ms = call.now_ms()
+    item = _item(body, new_ids(now_ms, call.random.randbytes, 1)[0], query, now_ms)
     return (await _Publication(call, topic, [item], retry=query.retry).run())[0]
 
 
@@ -165,7 +166,7 @@ async def publish_batch(
     items = []
     refusals = Refusals()
     now_ms = call.now_ms()
-    for index, new_id in enumerate(_new_ids(call, len(body.events))):
+    for index, new_id in enumerate(new_ids(now_ms, call.random.randbytes, len(body.events))):
         try:
             items.append(_item(body.events[index], new_id, query, now_ms))
         except InvalidArgument as error:
@@ -175,10 +176,6 @@ async def publish_batch(
     if refusals:
         raise refusals.error({"stored": []})
     return PublishedBatch(await _Publication(call, topic, items, retry=query.retry).run())
-
-
-def _new_ids(call: Call, count: int) -> list[str]:
-    return new_ids(call.now_ms(), call.random.randbytes, count)
 
 
 def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> _Item:
