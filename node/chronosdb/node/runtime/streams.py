@@ -29,6 +29,9 @@ _TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
 _ACCEPT_BATCH = 32
+#: About half a second of work. An overloaded node with a longer queue would serve only the requests
+#: whose callers have given up.
+_BACKLOG = 512
 _UNSENT_BYTES = 16 * 1024
 #: The errors of accept(2) that concern the listener, and not one connection.
 _LISTENER_ERRORS = frozenset(
@@ -330,6 +333,7 @@ class BatchListener(trio.abc.Listener[TcpStream]):
         self.address = _address_of(listener)
         self._socket = _detach(listener.socket)
         self._socket.setblocking(False)
+        self._socket.listen(_BACKLOG)
         # Connections inherit these options, which are those of trio's streams.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with suppress(AttributeError, OSError):
