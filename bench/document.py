@@ -12,6 +12,7 @@ from bench.record import Record, read_record, write_record
 
 README: Final = Path(__file__).parents[1] / "README.md"
 PERFORMANCE: Final = README.parent / "docs" / "performance.md"
+SIZING: Final = PERFORMANCE.with_name("sizing.md")
 #: The directory for each section's record and page.
 MEASURED: Final = README.parent / "docs" / "measured"
 #: Section → the title of its page.
@@ -50,7 +51,8 @@ def pages() -> dict[Path, str]:
     }.items():
         performance = replaced(performance, marker, text)
     readme = replaced(README.read_text(), "figures", figures.table(figures.README_ROWS, records))
-    texts = {README: readme, PERFORMANCE: performance}
+    sizing = replaced(SIZING.read_text(), "entrances", figures.entrances_table(records["bench"]))
+    texts = {README: readme, PERFORMANCE: performance, SIZING: sizing}
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (
             f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"

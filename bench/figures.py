@@ -1,4 +1,4 @@
-"""The tables of figures in the README and the performance page, filled in from the recorded results."""
+"""The tables of figures in the README and the manual, filled in from the recorded results."""
 
 from __future__ import annotations
 
@@ -53,12 +53,19 @@ README_ROWS: Final = (
         "publish p99",
     ),
     Row(
+        "Single publishes over HTTP, 32 at a time; PostgreSQL behind Starlette",
+        "bench",
+        "entrances",
+        "{events/s}/s",
+        "http-publish, ChronosDB",
+        "http-publish, Starlette and PostgreSQL",
+    ),
+    Row(
         "Events published to one partition in batches of 1,000",
         "peers",
         "sustained",
         "{events/s}/s",
     ),
-    Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
     _stored("restart after `kill -9`", "{restart s} s"),
     Row(
         "Failover: from `kill -9` of the leader to the next acked publish",
@@ -75,11 +82,20 @@ PERFORMANCE_ROWS: Final = (
         for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
         for figure in ("publish p50", "publish p99", "late p99")
     ),
+    Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
     _stored("count those of half a year", "{count s} s"),
     _stored("slowest request of the dashboard", "{slowest view s} s"),
     _stored("peak own memory while loading", "{fill own MB} MB"),
     _stored("peak mapped files while loading", "{fill mapped MB} MB"),
 )
+#: The cases of `entrances` that the sizing guide lists: a publish, and a job.
+_ENTRANCES: Final = {
+    "Native": ("native-publish", "native-job"),
+    "Kafka": ("kafka-publish", "kafka-job"),
+    "HTTP and TypeScript": ("http-publish", "http-job"),
+    "HTTP, a connection for each request": ("http-connect", None),
+    "Webhook, without the publish": (None, "webhook"),
+}
 #: Stands for a figure that the record lacks.
 UNMEASURED: Final = "(not measured)"
 
@@ -96,6 +112,21 @@ def table(rows: Sequence[Row], records: Mapping[str, Record]) -> str:
         )
         lines.append(f"| {row.work} | {ours} | {postgres} |")
     return "\n".join([*lines, ""])
+
+
+def entrances_table(record: Record) -> str:
+    """Render each entrance's CPU time, and the rate at which that fills half of a core."""
+    measured = record.table("entrances")
+
+    def pair(work: str | None) -> str:
+        cost = measured and cells.median(measured, f"{work}, ChronosDB", "server CPU µs/event")
+        if not cost:
+            return " | "
+        return f"{round(cost, -1):,.0f} µs | {float(f'{500_000 / cost:.2g}'):,.0f}/s"
+
+    rows = (f"| {name} | {' | '.join(map(pair, works))} |\n" for name, works in _ENTRANCES.items())
+    head = "| Entrance | A publish | On half a core | A job | On half a core |\n"
+    return "".join([head, "|---|---:|---:|---:|---:|\n", *rows])
 
 
 def _median(measured: Table, case: str, figure: re.Match[str]) -> str:
