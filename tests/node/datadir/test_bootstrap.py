@@ -154,7 +154,7 @@ def test_an_identity_file_from_another_cluster_is_rejected() -> None:
     [
         (b'{"format":1,"cluster_id":"\xff\xfe","node_id":"a"}', "cannot be read"),
         (b"", "cannot be read"),
-        (b'{"format":9,"cluster_id":"blue","node_id":"a"}', "has format 9; this version reads 1"),
+        (b'{"format":99,"cluster_id":"blue","node_id":"a"}', "has format 99; this version reads 1"),
     ],
 )
 def test_an_unreadable_identity_file_is_named_in_the_error(content: bytes, says: str) -> None:
