@@ -54,7 +54,7 @@ README_ROWS: Final = (
     ),
     Row(
         "Single publishes over HTTP, 32 at a time; PostgreSQL behind Starlette",
-        "bench",
+        "peers",
         "entrances",
         "{events/s}/s",
         "http-publish, ChronosDB",
