@@ -3,7 +3,7 @@
 import os
 import re
 import shutil
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import httpx
@@ -14,6 +14,7 @@ from tests.process.harness import Workers, free_port
 from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[2]
+HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
 NGINX_CONF = """
 daemon off; master_process off; pid nginx.pid; events {}
@@ -77,4 +78,20 @@ async def nginx(directory, locations):
         await nursery.start(trio.run_process, command)
         await until((directory / "nginx.pid").exists, every_s=0.02)
         yield f"http://localhost:{port}"
+        nursery.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def haproxy(directory, settings, port):
+    """Run HAProxy with settings that bind a port, and yield its URL."""
+    (directory / "haproxy.cfg").write_text(settings)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(trio.run_process, [HAPROXY, "-db", "-f", directory / "haproxy.cfg"])
+        with trio.fail_after(30):
+            while True:
+                with suppress(OSError):
+                    await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
+                    break
+                await trio.sleep(0.02)
+        yield f"http://127.0.0.1:{port}"
         nursery.cancel_scope.cancel()

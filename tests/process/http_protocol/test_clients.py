@@ -8,23 +8,20 @@ import json
 import os
 import shutil
 import sys
-from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
-import trio
 
 from tests.process.browser import CHROMIUM, FLAGS
 from tests.process.harness import free_port
 from tests.process.http_protocol import cases
-from tests.process.http_support import NGINX, needs, nginx, run
+from tests.process.http_support import HAPROXY, NGINX, haproxy, needs, nginx, run
 
 pytestmark = pytest.mark.long
 
 HERE = Path(__file__).parent
-HAPROXY = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/sbin")
 HAPROXY_CONF = """
 listen api
     mode http
@@ -101,20 +98,9 @@ def through_nginx(settings, directory, address):
     return nginx(directory, f"location / {{ proxy_pass http://{address}; {settings} }}")
 
 
-@asynccontextmanager
-async def through_haproxy(settings, directory, address):
+def through_haproxy(settings, directory, address):
     port = free_port()
-    (directory / "haproxy.cfg").write_text(HAPROXY_CONF % (port, address, settings))
-    async with trio.open_nursery() as nursery:
-        await nursery.start(trio.run_process, [HAPROXY, "-db", "-f", directory / "haproxy.cfg"])
-        with trio.fail_after(30):
-            while True:
-                with suppress(OSError):
-                    await (await trio.open_tcp_stream("127.0.0.1", port)).aclose()
-                    break
-                await trio.sleep(0.02)
-        yield f"http://127.0.0.1:{port}"
-        nursery.cancel_scope.cancel()
+    return haproxy(directory, HAPROXY_CONF % (port, address, settings), port)
 
 
 @needs(NGINX and HAPROXY, "needs nginx and HAProxy")
