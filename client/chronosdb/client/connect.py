@@ -14,13 +14,14 @@ from chronosdb.client.client import Client
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.dialer import Dialer
+from chronosdb.client.network.dialer import ACCEPTED, Dialer
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.client.network.retry import Retry
 from chronosdb.client.network.tls import Tls, check_tls
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
+from chronosdb.client.runtime.extra_tries import ResponseTimes, shared_times
 from chronosdb.client.runtime.names import NODE_NAMES, unresolved
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp
 from chronosdb.client.runtime.wall_clock import WallClock
@@ -85,14 +86,16 @@ async def connect(
     clock = WallClock(seams.now_ms) if corrects else None
     if clock is not None:
         seams = replace(seams, now_ms=clock.now_ms)
+    known = KnownAddresses(parse_addresses(addresses))
     dialer = Dialer(
-        KnownAddresses(parse_addresses(addresses)),
+        known,
         hello,
         stream_factory,
         seams,
         look_up,
         check_tls(tls),
         clock,
+        times=shared_times(known.given) if stream_factory is open_tcp else ResponseTimes(),
     )
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:
@@ -110,5 +113,6 @@ async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
     with anyio.move_on_after(retry.timeout_s):
         return await dialer.dial(retry.timeout_s, is_only_try=True)
     raise Timeout(
-        f"no connection within {retry.timeout_s:g} s; check that the node is reachable, and that its name resolves"
+        f"no connection within {retry.timeout_s:g} s; check that the node is reachable, and that its name resolves",
+        details={ACCEPTED: False},
     )

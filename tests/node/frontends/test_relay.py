@@ -287,6 +287,40 @@ async def test_a_forwarded_port_is_redialled_while_other_addresses_hang(three):
             await db.topics()
 
 
+async def test_a_failover_is_found_while_the_dead_entry_nodes_address_hangs(three):
+    async with three.library() as db:
+        await db.create_topic("u")
+        await db.publish("u", b"")
+        leader = (await db.topic("u")).leaders[0].partition(":")[0]
+    entries = sorted(NAMES, key=leader.__ne__)
+    async with through(three, *entries, silent=True, dial_s=0.1) as db:
+        await db.publish("u", b"")
+        await three[leader].kill()
+        await trio.sleep(0.1)
+        with trio.fail_after(4.5):
+            await db.publish("u", b"")
+
+
+@pytest.mark.parametrize("answer_s", [4, 1000], ids=["slow", "frozen"])
+async def test_a_reconnect_makes_four_extra_tries_in_all(three, answer_s):
+    dials = []
+
+    async def dial(host, port):
+        if host != "balancer":
+            await trio.sleep_forever()
+        dials.append(trio.current_time())
+        await trio.sleep(answer_s * (len(dials) > 1))
+        return AnyioStream(await three.hosts.at("app").open_stream("n1", port))
+
+    async with connect_library(three.any, "balancer:9000", dial) as db:
+        await db.topic("t")
+        await trio.aclose_forcefully(db._cluster._nodes.some._stream._stream)
+        await trio.sleep(5)
+        assert len(dials[1:]) == 5
+        await trio.sleep(30)
+        assert len(dials[6:]) <= 30 / 5  # Each replaces one that has timed out.
+
+
 async def test_one_rejection_does_not_end_a_client_that_needs_no_relay(clock):
     reachable = {"n1"}
     async with secured_cluster(clock) as (nodes, _):

@@ -291,7 +291,10 @@ class Cluster:
             # The leader can change during the wait, so look it up on each iteration.
             if (connection := self._leader_at(address, partition)) is not None:
                 return connection
-            await self._nodes.changed.wait()
+            with anyio.move_on_after(SLOW_RESPONSE_S) as waiting:
+                await self._nodes.changed.wait()
+            if waiting.cancelled_caught:  # The node that would announce a change may be gone too.
+                self._refresher.notify(partition.topic)
         return await self._nodes.any()
 
     def _leader_at(self, address: str, partition: Partition) -> Connection | None:

@@ -19,6 +19,7 @@ from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.store import Store
 from chronosdb.client.network.tls import start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
+from chronosdb.client.runtime.extra_tries import ExtraTries, ResponseTimes
 from chronosdb.client.runtime.names import DENIED_KEEP_S, Lookup, unresolved
 from chronosdb.client.runtime.race import Race
 from chronosdb.client.runtime.seams import Seams, StreamFactory
@@ -32,10 +33,8 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 DIAL_S: Final = 5.0
 #: After waiting this long for a lookup, the other addresses get their turn.
 _LOOKUP_TURN_S: Final = 1.0
-#: A balancer's address stands for several nodes. The first connection tries it up to this often, if
-#: it is accepted and closed, or hangs for this long.
-_FIRST_TRIES: Final = 8
-_HANG_S: Final = 0.5
+#: The detail of a timeout in connecting that says whether the port has accepted the connection.
+ACCEPTED: Final = "accepted"
 #: Replaces `DENIED_KEEP_S` if a token is sent without TLS, because a stranger could read it.
 _EXPOSED_KEEP_S: Final = 60.0
 #: The smallest acceptable frame limit: every request without payloads must fit.
@@ -55,6 +54,12 @@ class Dialer:
     #: Gets the nodes' times. None if the client's clock is never corrected.
     clock: WallClock | None = None
     store: Store = field(default_factory=Store)
+    #: How long handshakes take.
+    times: ResponseTimes = field(default_factory=ResponseTimes)
+
+    def extra_tries(self) -> ExtraTries:
+        """Return a full budget."""
+        return ExtraTries(self.times, self.seams.unit)
 
     async def dial(self, within_s: float = math.inf, *, is_only_try: bool = False) -> Connection:
         """Connect to the first known address that completes the handshake.
@@ -88,7 +93,8 @@ class Dialer:
                 if is_only_try and not lookup.is_done:
                     outdated.add(address)
                     waiting.append(address)
-                tries = _FIRST_TRIES if is_only_try and not waiting else 1
+                # The last address may be a balancer's, which stands for several nodes.
+                tries = self.extra_tries() if is_only_try and not waiting else None
                 dial = self._dial_hosts(address, hosts, min(share_s, DIAL_S), tries)
                 return await self._of_store(dial, address, lookup, may_change=True)
             except ChronosError as error:
@@ -132,20 +138,26 @@ class Dialer:
             return (await lookup.addresses(fresh=fresh, denied_keep_s=keep_s))[:MAX_ADDRESSES]
 
     async def _dial_hosts(
-        self, address: Address, hosts: list[str], within_s: float, tries: int = 1
+        self, address: Address, hosts: list[str], within_s: float, tries: ExtraTries | None = None
     ) -> Connection:
         """Connect to a name's IP addresses concurrently, and return the first working connection.
 
         A connection must complete the protocol handshake, because a hung node still accepts TCP.
         """
-        attempts = [partial(self._dial_host, address, host, tries) for host in hosts]
+        accepted = anyio.Event()
+        attempts = [partial(self._dial_host, address, host, tries, accepted) for host in hosts]
         with anyio.move_on_after(within_s):
             connection = await new_race(_most_informative).staggered(attempts)
             connection.dialled = address
             return connection
-        raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s")
+        raise ConnectionLost(
+            f"{address} did not answer within {within_s:.3g} s",
+            details={ACCEPTED: accepted.is_set()},
+        )
 
-    async def _dial_host(self, address: Address, host: str, tries: int) -> Connection:
+    async def _dial_host(
+        self, address: Address, host: str, tries: ExtraTries | None, accepted: anyio.Event
+    ) -> Connection:
         """Connect to one IP address. A refused port or a node's rejection ends the tries."""
         race = new_race(_most_informative)
 
@@ -154,23 +166,27 @@ class Dialer:
             try:
                 with stream_errors(f"connecting to {address}"):
                     stream = await self.open_stream(host, address.port)
+                    accepted.set()
                     return await self._handshake(stream, address)
             except ChronosError as error:
-                if tries > 1 and (stream is None or type(error) is not ConnectionLost):
+                if tries is not None and (stream is None or type(error) is not ConnectionLost):
                     race.give_up(error)
                 raise
 
-        return await race.staggered([attempt] * tries, _HANG_S)
+        return await (attempt() if tries is None else race.repeated(attempt, tries))
 
     async def _handshake(self, stream: ByteStream, address: Address) -> Connection:
         """Start TLS if configured, and exchange Hello and Welcome. Close the stream on failure."""
         session = Session(Role.CLIENT)
+        began_s = anyio.current_time()
         try:
             if self.tls is not None:
                 stream = await start_tls(stream, self.tls, address)
+                self.times.note(anyio.current_time() - began_s)
             asked_ms = self.clock.own_ms() if self.clock else 0
             await stream.send(session.send(self.hello))
             welcome = _accepted(await _first_message(stream, session))
+            self.times.note(anyio.current_time() - began_s)
             if self.clock is not None:
                 self.clock.compare(welcome.server_ms, asked_ms, welcome.max_clock_skew_ms)
             return Connection(stream, session, welcome, self.seams.now_ms, self.clock)

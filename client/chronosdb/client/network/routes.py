@@ -18,6 +18,7 @@ from chronosdb.client.network.addresses import MAX_ADDRESSES
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.dialer import Dialer, new_race
 from chronosdb.client.network.known_addresses import address_of
+from chronosdb.client.runtime.extra_tries import ExtraTries
 from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.race import Attempt
 from chronosdb.wire.errors import AuthError, ChronosError, Conflict, ConnectionLost
@@ -44,6 +45,8 @@ class Routes:
         self._known = dialer.known_addresses
         #: By advertised address, the relayed attempts since the last one that succeeded.
         self._attempts: Counter[str] = Counter()
+        #: By advertised address, what is left of its budget since the client last connected.
+        self._tries: dict[str, ExtraTries] = {}
         self._has_logged = False
         #: The advertised address of the node that was last reached at another one.
         self._entered = ""
@@ -51,6 +54,7 @@ class Routes:
     def note(self, connection: Connection) -> None:
         """Learn from a connection that the client is going to use."""
         self._dialer.store.adopt(connection.welcome)
+        self._tries.clear()
         if _has_entered(connection):
             self._entered = connection.welcome.address
 
@@ -108,8 +112,12 @@ class Routes:
                 raise
 
         head_start_s = _SHORT_HEAD_START_S if needs_entry else _HEAD_START_S
-        repeats = bool(self._known.entries())
-        return await race.with_fallback(direct, fallback, head_start_s, repeats=repeats)
+        tries = None
+        if self._known.entries():
+            if len(self._tries) > MAX_ADDRESSES:
+                self._tries.clear()
+            tries = self._tries.setdefault(node, self._dialer.extra_tries())
+        return await race.with_fallback(direct, fallback, head_start_s, tries)
 
     async def _relayed(self, text: str) -> Connection:
         """Ask for the node at an address that is known to work. An empty error means none is."""

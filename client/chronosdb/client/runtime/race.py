@@ -7,12 +7,13 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import anyio
 
+from chronosdb.client.runtime.extra_tries import ExtraTries
+
 T = TypeVar("T")
 E = TypeVar("E", bound=Exception)
 
 #: The head start of each IP address of a name over the next, as in Happy Eyeballs.
 _STAGGER_S: Final = 0.25
-_REPEAT_S: Final = 0.5
 
 Attempt: TypeAlias = Callable[[], Awaitable[T]]
 #: Begins an attempt, and returns an event that is set if it fails.
@@ -44,36 +45,54 @@ class Race(Generic[T, E]):
         self._final = error
         self._scope.cancel()
 
-    async def staggered(self, attempts: Sequence[Attempt[T]], slow_s: float = _STAGGER_S) -> T:
+    async def staggered(self, attempts: Sequence[Attempt[T]]) -> T:
         """Begin each attempt when the one before has failed or is slow."""
 
         async def plan(start: _Start[T]) -> None:
             for attempt in attempts:
-                with anyio.move_on_after(slow_s):
+                with anyio.move_on_after(_STAGGER_S):
                     await start(attempt).wait()
             for failed in self._failures:
                 await failed.wait()
 
         return await (attempts[0]() if len(attempts) == 1 else self._run(plan))
 
+    async def repeated(self, attempt: Attempt[T], tries: ExtraTries) -> T:
+        """Begin an attempt again when it has failed or is slow, as far as `tries` allows."""
+
+        async def plan(start: _Start[T]) -> None:
+            began_s = anyio.current_time()
+            await tries.wait(start(attempt), 0)
+            while tries.take():
+                await tries.wait(start(attempt), anyio.current_time() - began_s)
+            for failed in self._failures:
+                await failed.wait()
+
+        return await self._run(plan)
+
     async def with_fallback(
-        self, first: Attempt[T], fallback: Attempt[T], head_start_s: float, *, repeats: bool
+        self, first: Attempt[T], fallback: Attempt[T], head_start_s: float, tries: ExtraTries | None
     ) -> T:
         """Begin `fallback` when `first` has failed or has used its head start.
 
-        With `repeats`, begin it again and again for as long as one of these two attempts hangs.
+        With `tries`, repeat it for as long as one of these two attempts hangs. That is an extra try
+        unless the one before has failed.
         """
 
         async def plan(start: _Start[T]) -> None:
             first_failed = start(first)
             with anyio.move_on_after(head_start_s):
                 await first_failed.wait()
-            for failed in (first_failed, start(fallback)):
-                while not failed.is_set():
-                    with anyio.move_on_after(_REPEAT_S if repeats else None):
-                        await failed.wait()
-                    if not failed.is_set():
-                        start(fallback)
+            latest = start(fallback)
+            heard_s = anyio.current_time()
+            for failed in (first_failed, latest):
+                while tries is not None and not failed.is_set():
+                    await tries.wait(failed, anyio.current_time() - heard_s)
+                    if latest.is_set():
+                        heard_s = anyio.current_time()
+                    if not failed.is_set() and (latest.is_set() or tries.take()):
+                        latest = start(fallback)
+                await failed.wait()
 
         return await self._run(plan)
 
