@@ -5,7 +5,8 @@ import { ChronosError, isRetryable, type ErrorCode } from "./errors.js";
 import { parseResponse, stringify } from "./json.js";
 import type { Exchange, Link, Reply } from "./link.js";
 import type { components, paths } from "./openapi.js";
-import { clearTimeout, performance, setTimeout, sleep } from "./timers.js";
+import type { Purpose } from "./pool.js";
+import { performance, sleep } from "./timers.js";
 import { isRecord, objectName, shown } from "./values.js";
 
 export type Schemas = components["schemas"];
@@ -31,17 +32,13 @@ interface Request<R extends Route> {
   query?: Operation<R>["parameters"]["query"];
   /** A string is JSON that is already encoded. */
   body?: Body<R> | string;
-  /** See `Exchange`. */
-  dedicated?: boolean;
+  purpose?: Purpose;
   onSent?: () => void;
-  slow?: Slow;
+  /** For an extra try: the node that has not answered. It goes to another, or on a new connection. */
+  avoid?: number;
+  /** Told which node gets the request. */
+  onChosen?: (node: number) => void;
   signal?: AbortSignal;
-}
-
-/** If no response arrives in time, later requests go to the next node. This one keeps waiting. */
-export interface Slow {
-  afterMs: number;
-  notify(): void;
 }
 
 interface Retry {
@@ -54,6 +51,8 @@ interface Retry {
 
 /** The most open requests for a client's calls, other than publishes. */
 const CALLS_MAX = 32;
+/** A node that refuses a request within this time of serving one is only busy. */
+const SERVING_MS = 1000;
 
 /**
  * The longest wait for one attempt. A node retries for 10 s before it responds with an error, so
@@ -134,22 +133,17 @@ export class Api {
     request: Request<R>,
     timeoutMs: number,
   ): Promise<Result<R>> {
+    if (request.avoid !== undefined) this.#choice.leave(request.avoid);
     if (this.#choice.search) await this.#choice.search;
     this.checkOpen();
     const index = this.#choice.current;
     const link = this.#links[index] as Link;
-    const moveOn = () => {
-      if (this.nodes === 1) link.redial();
-      this.#choice.leave(index);
-    };
-    const { slow } = request;
-    const onSlow = () => {
-      moveOn();
-      slow?.notify();
-    };
-    const timer = slow && setTimeout(onSlow, slow.afterMs);
+    request.onChosen?.(index);
+    const exchange = encode(route, request);
+    if (request.avoid !== undefined && this.nodes === 1) exchange.purpose = "fresh";
+    const sentAt = performance.now();
     try {
-      const reply = await link.exchange(encode(route, request), timeoutMs);
+      const reply = await link.exchange(exchange, timeoutMs);
       const result = decode(link, reply, this.#level !== undefined) as Result<R>;
       if (reply.status === 200) this.#level = reply.level;
       this.#choice.isProbing = !this.#isClosed;
@@ -157,11 +151,17 @@ export class Api {
       if (reply.warning) console.warn("%s", `chronosdb: ${reply.warning}`);
       return result;
     } catch (error) {
-      if (isRetryable(error)) moveOn();
+      if (!isRetryable(error)) throw error;
+      if (error.status === undefined) this.redial(sentAt);
+      else this.redial(performance.now() - SERVING_MS, exchange.purpose);
+      this.#choice.leave(index);
       throw error;
-    } finally {
-      clearTimeout(timer);
     }
+  }
+
+  /** See `Link.redial`. Only a sole URL is taken for a balancer's. */
+  redial(since: number, only?: Purpose): void {
+    if (this.nodes === 1) this.#links[0]?.redial(since, only);
   }
 
   /**
@@ -200,12 +200,12 @@ function encode<R extends Route>(route: R, request: Request<R>): Exchange {
   )) {
     if (value !== undefined) query.set(name, String(value));
   }
-  const { body, dedicated = false } = request as { body?: object | string; dedicated?: boolean };
+  const { body } = request as { body?: object | string };
   return {
     method,
     target: query.size > 0 ? `${path}?${query.toString()}` : path,
     body: typeof body === "object" ? stringify("the request", body) : body,
-    dedicated,
+    purpose: request.purpose ?? "shared",
     signal: request.signal,
     onSent: request.onSent,
   };

@@ -28,7 +28,7 @@ class Probe {
         resolve(responds);
       };
       const whoami = { method: "GET", target: "/whoami", body: undefined, signal: undefined };
-      this.#link.exchange({ ...whoami, dedicated: true }, PROBE_MS).then(
+      this.#link.exchange({ ...whoami, purpose: "polls" }, PROBE_MS).then(
         ({ status }) => end(status < 500),
         () => end(false),
       );

@@ -2,12 +2,8 @@ import { Api } from "./api.js";
 import { Client } from "./client.js";
 import { ChronosError, invalid } from "./errors.js";
 import { Link, type TlsOptions } from "./link.js";
-import { clearTimeout, setTimeout } from "./timers.js";
+import { ExtraTries } from "./tries.js";
 import { checkFields, text, timerMs, type Duration } from "./values.js";
-
-/** A sole URL may be a balancer's. It is tried up to this often, if it hangs up or hangs this long. */
-const FIRST_TRIES = 8;
-const HANG_MS = 500;
 
 export interface ConnectOptions {
   token?: string;
@@ -56,18 +52,20 @@ function checkToken(token: unknown): string | undefined {
  * unreachable.
  */
 async function logIn(api: Api): Promise<void> {
-  const tries = api.nodes === 1 ? FIRST_TRIES : 1;
+  const tries = new ExtraTries();
+  const attempt = (attemptMs: number) => {
+    const ask = (signal?: AbortSignal) => api.once("GET /whoami", { signal }, attemptMs);
+    // A sole URL may be a balancer's.
+    return api.nodes === 1 ? tries.race(ask, { replaces: isHangUp }) : ask();
+  };
   let unreached = 0;
-  const identity = await api.retry(
-    (attemptMs) => firstAnswer((signal) => api.once("GET /whoami", { signal }, attemptMs), tries),
-    {
-      allow: (error) => {
-        // A node that responds with an error may still be starting, so keep trying.
-        unreached = error.status === undefined ? unreached + 1 : 0;
-        return unreached < api.nodes;
-      },
+  const identity = await api.retry(attempt, {
+    allow: (error) => {
+      // A node that responds with an error may still be starting, so keep trying.
+      unreached = error.status === undefined ? unreached + 1 : 0;
+      return unreached < api.nodes;
     },
-  );
+  });
   if (identity.login_required && identity.user === null) {
     throw new ChronosError(
       "auth",
@@ -76,32 +74,7 @@ async function logIn(api: Api): Promise<void> {
   }
 }
 
-/** Make staggered attempts. A response, a refused port or a timeout ends them all. */
-async function firstAnswer<T>(
-  attempt: (signal: AbortSignal) => Promise<T>,
-  tries: number,
-): Promise<T> {
-  const ended = new AbortController();
-  let timer: NodeJS.Timeout | undefined;
-  let begun = 0;
-  let failed = 0;
-  try {
-    return await new Promise<T>((resolve, reject) => {
-      const begin = () => {
-        clearTimeout(timer);
-        if (ended.signal.aborted || begun++ >= tries) return;
-        timer = setTimeout(begin, HANG_MS);
-        attempt(ended.signal).then(resolve, (thrown: unknown) => {
-          const error = thrown as ChronosError;
-          const isLost = error.code === "connection_lost" && error.status === undefined;
-          if (isLost && error.details.sent !== false && ++failed < tries) begin();
-          else reject(error);
-        });
-      };
-      begin();
-    });
-  } finally {
-    clearTimeout(timer);
-    ended.abort();
-  }
+function isHangUp(error: unknown): boolean {
+  const isLost = error instanceof ChronosError && error.code === "connection_lost";
+  return isLost && error.status === undefined && error.details.sent !== false;
 }

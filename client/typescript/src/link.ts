@@ -5,7 +5,8 @@ import { createSecureContext, type SecureContextOptions } from "node:tls";
 import { urlToHttpOptions } from "node:url";
 import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 import { patientLookup } from "./names.js";
-import { afterIdle, performance } from "./timers.js";
+import { Pool, type Purpose } from "./pool.js";
+import { afterIdle } from "./timers.js";
 
 /** The authority to trust, and a client certificate. The values are contents, not file names. */
 export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key" | "passphrase" | "pfx">;
@@ -15,11 +16,7 @@ export interface Exchange {
   /** The path and query, after `/api/v1`. */
   target: string;
   body: string | undefined;
-  /**
-   * Whether the request gets a connection outside the shared pool. An ack then finds an open one
-   * there, and leaves before the next call can block the event loop.
-   */
-  dedicated: boolean;
+  purpose: Purpose;
   signal: AbortSignal | undefined;
   /** Called when the request has left the process. */
   onSent?: () => void;
@@ -40,8 +37,6 @@ export interface Reply {
 const IDLE_MS = 60_000;
 /** After this long without traffic, as in a frozen process, a NAT may have forgotten a connection. */
 const STALE_MS = 10_000;
-/** The least time between two calls of `redial` that take effect. */
-const REDIAL_MS = 1000;
 /** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
@@ -55,11 +50,9 @@ export class Link {
   readonly #prefix: string;
   readonly #headers: http.OutgoingHttpHeaders;
   readonly #protocol: typeof http | typeof https;
-  readonly #shared: http.Agent;
-  readonly #dedicated: http.Agent;
+  readonly #pools: Record<Purpose, Pool>;
   /** On the wall clock, which also counts a suspend. */
   #usedAt = Date.now();
-  #redialledAt = -Infinity;
 
   constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
     this.#url = parseUrl(address);
@@ -72,9 +65,10 @@ export class Link {
     if (tls && this.#protocol === http) {
       throw invalid(`tls is given, but ${this.name} is not encrypted; write https://`);
     }
-    const options = { keepAlive: true, timeout: IDLE_MS, secureContext: tls && tlsContext(tls) };
-    this.#shared = new this.#protocol.Agent(options);
-    this.#dedicated = new this.#protocol.Agent(options);
+    const options = { timeout: IDLE_MS, secureContext: tls && tlsContext(tls) };
+    const pool = (keepAlive = true) =>
+      new Pool(new this.#protocol.Agent({ ...options, keepAlive }));
+    this.#pools = { shared: pool(), polls: pool(), renewals: pool(), fresh: pool(false) };
   }
 
   get name(): string {
@@ -83,12 +77,14 @@ export class Link {
 
   /** Return the response, whatever its status, or throw a retryable error if there is none. */
   exchange(
-    { method, target, body, dedicated, signal, onSent }: Exchange,
+    { method, target, body, purpose, signal, onSent }: Exchange,
     timeoutMs: number,
   ): Promise<Reply> {
-    if (Date.now() - this.#usedAt >= STALE_MS) this.#dropIdle();
+    if (Date.now() - this.#usedAt >= STALE_MS) {
+      for (const pool of Object.values(this.#pools)) pool.dropIdle();
+    }
     return new Promise((resolve, reject) => {
-      const agent = dedicated ? this.#dedicated : this.#shared;
+      const { agent } = this.#pools[purpose];
       const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
       const request = this.#protocol.request({ ...this.#address, ...options });
       const fail = (code: ErrorCode, problem: string, cause?: NodeJS.ErrnoException) => {
@@ -107,7 +103,8 @@ export class Link {
         } else fail("connection_lost", problem, error);
       };
       const abort = () => fail("closed", "the worker stopped before the response");
-      const cancel = afterIdle(timeoutMs, () => fail("timeout", `no response in ${timeoutMs} ms`));
+      const expire = () => fail("timeout", `no response in ${timeoutMs} ms`);
+      let cancel = afterIdle(timeoutMs, expire);
       const end = () => {
         cancel();
         signal?.removeEventListener("abort", abort);
@@ -120,6 +117,11 @@ export class Link {
           chunks.push(chunk);
           size += chunk.length;
           if (size > RESPONSE_BYTES_MAX) fail("protocol", "the response exceeds 64 MiB");
+          else if (purpose === "polls" && !request.destroyed) {
+            // On a slow link, the next pull would take just as long.
+            cancel();
+            cancel = afterIdle(timeoutMs, expire);
+          }
         });
         response.on("end", () => {
           end();
@@ -129,7 +131,9 @@ export class Link {
           const { server = NODE_SERVER, via } = response.headers;
           const isProxied = via !== undefined || !server.includes(NODE_SERVER);
           const warning = response.headers["chronos-warning"]?.toString();
-          resolve({ status: response.statusCode ?? 0, text, level, warning, isProxied });
+          const status = response.statusCode ?? 0;
+          if (status < 300) this.#pools[purpose].served();
+          resolve({ status, text, level, warning, isProxied });
         });
       });
       if (signal?.aborted) abort();
@@ -137,22 +141,13 @@ export class Link {
     });
   }
 
-  /** Use new connections after a failure, because a balancer may give them to another node. */
-  redial(): void {
-    if (performance.now() - this.#redialledAt < REDIAL_MS) return;
-    this.#redialledAt = performance.now();
-    this.#dropIdle();
-  }
-
-  #dropIdle(): void {
-    for (const agent of [this.#shared, this.#dedicated]) {
-      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
-    }
+  /** Replace the connections that have not served since a time. A balancer may choose another node. */
+  redial(since: number, only?: Purpose): void {
+    for (const pool of only ? [this.#pools[only]] : Object.values(this.#pools)) pool.redial(since);
   }
 
   close(): void {
-    this.#shared.destroy();
-    this.#dedicated.destroy();
+    for (const { agent } of Object.values(this.#pools)) agent.destroy();
   }
 }
 

@@ -6,6 +6,7 @@ import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 import { encodeEvent, withId, type NewEvent, type Published } from "./events.js";
 import { partitionOf } from "./partitioning.js";
 import { nextTurn, performance } from "./timers.js";
+import { ExtraTries } from "./tries.js";
 import { checkFields, duration, objectName, shown, type Duration } from "./values.js";
 
 export interface PublishOptions {
@@ -59,6 +60,8 @@ const REQUESTS_MAX = 32;
 const REQUEST_EVENTS = 1000;
 /** With the events' options, this stays below nginx's default limit of 1 MiB. */
 const REQUEST_BYTES = 900_000;
+/** A request is not repeated while it could still be under way at this speed. */
+const SLOW_LINK_CHARS_PER_MS = 100;
 const UNFINISHED_EVENTS_MAX = 100_000;
 const UNFINISHED_CHARS_MAX = 128 * 1024 * 1024;
 /** The errors that one event can cause for its whole request. */
@@ -67,6 +70,7 @@ const EVENT_FAULTS = ["conflict", "invalid_argument", "too_large"];
 export class Publisher {
   readonly #api: Api;
   readonly #admission = new Admission(REQUESTS_MAX);
+  readonly #tries = new ExtraTries();
   readonly #lanes = new Map<string, Lane>();
   readonly #detours = new Map<string, Detours>();
   /** The end of the unfinished changes to each event, by its topic and id. */
@@ -237,10 +241,9 @@ export class Publisher {
 
   /** Make one request, and leave in `entries` only those that are to be sent again. */
   async #attempt(lane: Lane, entries: Entry[], attemptMs: number): Promise<void> {
-    const request = this.#request(lane, entries);
     const sent = entries.length;
     try {
-      const { results } = await this.#api.once("POST /topics/{topic}/batch", request, attemptMs);
+      const { results } = await this.#post(lane, entries, attemptMs);
       results.forEach((result, n) => entries[n]?.resolve(withId(result)));
       entries.length = 0;
     } catch (error) {
@@ -258,6 +261,26 @@ export class Publisher {
       if (!isPartial || lane.partition !== undefined) throw error;
       this.#detour(lane.topic, partitions, entries.splice(0));
     }
+  }
+
+  /**
+   * Send a request. A balancer may give it to a silent node, so repeat it early, unless a late copy
+   * could act on later events of its ids.
+   */
+  #post(lane: Lane, entries: Entry[], attemptMs: number) {
+    const request = this.#request(lane, entries);
+    const post = (signal?: AbortSignal, isExtra = false) => {
+      const own = { ...request, signal, avoid: isExtra ? 0 : undefined };
+      return this.#api.once("POST /topics/{topic}/batch", own, attemptMs);
+    };
+    const isPlain = entries.every(({ options }) => !options.replace && !options.if_pending);
+    if (this.#api.nodes > 1 || !isPlain) return post();
+    const sentAt = performance.now();
+    return this.#tries.race(post, {
+      transitMs: request.body.length / SLOW_LINK_CHARS_PER_MS,
+      doubts: ({ results }) => results.some(({ duplicate }) => duplicate),
+      onOvertaken: () => this.#api.redial(sentAt, "shared"),
+    });
   }
 
   /**

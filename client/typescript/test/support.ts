@@ -43,7 +43,11 @@ export async function until<T>(check: () => T | Promise<T>): Promise<NonNullable
 
 /** Wait until an event has a state in the topic's only group, and return its outcome there. */
 export function outcome(db: Client, topic: string, id: string, state: string) {
-  return until(async () => (await db.story(topic, id))?.groups.find((one) => one.state === state));
+  // An event is dead from the moment that it is given up, but its failure must first be committed.
+  return until(async () => {
+    const found = (await db.story(topic, id))?.groups.find((one) => one.state === state);
+    return state === "dead" && !found?.failures.length ? undefined : found;
+  });
 }
 
 export async function fails(call: Promise<unknown>, code: ErrorCode, message = /./) {
@@ -80,6 +84,8 @@ export class Cable {
   state: "up" | "cut" | "silent" | "deaf" = "up";
   /** Requests whose path ends in this word are swallowed in any state. */
   swallows: string | undefined;
+  /** How late responses arrive. */
+  delayMs = 0;
   #sent = "";
   readonly #sockets = new Set<net.Socket>();
   #forgotten = new Set<net.Socket>();
@@ -88,7 +94,8 @@ export class Cable {
     for (const socket of [near, far]) {
       this.#sockets.add(socket.unref());
       socket.on("error", () => socket.destroy());
-      socket.on("close", () => [near.destroy(), far.destroy()]);
+      const close = () => [near.destroy(), far.destroy()];
+      socket.on("close", () => (this.delayMs ? setTimeout(close, this.delayMs) : close()));
     }
     near.on("data", (data) => {
       this.#sent += data.toString();
@@ -98,7 +105,8 @@ export class Cable {
       else if (this.state !== "silent") far.write(data);
     });
     far.on("data", (data) => {
-      if (this.state === "up") near.write(data);
+      if (this.delayMs) setTimeout(() => near.write(data), this.delayMs);
+      else if (this.state === "up") near.write(data);
       else if (this.state !== "silent") near.destroy();
     });
   });
@@ -111,6 +119,11 @@ export class Cable {
 
   get url(): string {
     return `http://127.0.0.1:${(this.#server.address() as net.AddressInfo).port}`;
+  }
+
+  /** How many connections were opened. */
+  get connections(): number {
+    return this.#sockets.size / 2;
   }
 
   /** Count the requests whose path ends in this word. */

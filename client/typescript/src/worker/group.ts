@@ -3,7 +3,7 @@ import { randomUUID } from "node:crypto";
 import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import { Admission } from "../admission.js";
-import { ATTEMPT_MS, type Api, type Body, type Schemas, type Slow } from "../api.js";
+import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
 import { ChronosError } from "../errors.js";
 import { performance } from "../timers.js";
 import { objectName } from "../values.js";
@@ -19,12 +19,12 @@ export interface GroupName {
 /** How a delivery ends. */
 export type Verdict = "ack" | { nack: Nack } | { release: { started: boolean } };
 
-/** The time limits of a renewal. */
+/** The time limits of a renewal, and its way; see `Api.once`. */
 export interface Timing {
   timeoutMs: number;
   /** How long the node waits for the partitions' leaders. */
   leadersMs: number;
-  slow: Slow;
+  way: { avoid: number | undefined; onChosen: (node: number) => void };
 }
 
 type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mode" | "start">;
@@ -116,7 +116,7 @@ export class Group {
     const waitMs = numbers ? this.waitMs : SHORT_WAIT_MS;
     const body = { ...options, ...numbers, wait: `${waitMs}ms`, worker: this.#worker };
     const { signal } = numbers ? this.#pulls : this.#requests;
-    const request = { path: this.#path, body, dedicated: true, signal };
+    const request = { path: this.#path, body, purpose: "polls" as const, signal };
     const route = "POST /topics/{topic}/groups/{group}/pull";
     const timeoutMs = waitMs + (numbers ? OVERTIME_MS : ATTEMPT_MS);
     const sentAt = performance.now();
@@ -147,9 +147,14 @@ export class Group {
     this.#pulls.abort();
     if (this.#serial === this.#received) return;
     const body = { worker: this.#worker, serial: ++this.#serial, received: this.#received };
-    const request = { ...this.#common, body, dedicated: true };
+    const request = { ...this.#common, body, purpose: "polls" as const };
     const retry = { ...AT_ONCE, timeoutMs: OVERTIME_MS };
     await this.#api.call("POST /topics/{topic}/groups/{group}/leave", request, retry);
+  }
+
+  /** Give up the idle connections that have not served since a time. */
+  redial(since: number): void {
+    this.#api.redial(since);
   }
 
   /** Fail the open requests, and all later ones. */
@@ -168,7 +173,7 @@ export class Group {
   async extend(receipts: string[], ms: number, timing: Timing): Promise<{ stop?: string[] }> {
     const wait = this.namesUnreachable ? `${timing.leadersMs}ms` : undefined;
     const body = { receipts, lease: `${ms}ms`, wait, worker: this.#worker };
-    const request = { ...this.#common, body, dedicated: true, slow: timing.slow };
+    const request = { ...this.#common, body, purpose: "renewals" as const, ...timing.way };
     const route = "POST /topics/{topic}/groups/{group}/extend";
     return { ...(await this.#api.once(route, request, timing.timeoutMs)) }; // A 204 has no body.
   }
@@ -176,7 +181,7 @@ export class Group {
   /** Make one attempt to watch the leases, and return how rarely they may be renewed meanwhile. */
   async watch(waitMs: number, signal: AbortSignal): Promise<number> {
     const body = { worker: this.#worker, wait: `${waitMs}ms` };
-    const request = { path: this.#path, body, dedicated: true, signal };
+    const request = { path: this.#path, body, purpose: "polls" as const, signal };
     const route = "POST /topics/{topic}/groups/{group}/watch";
     const sentAt = performance.now();
     try {

@@ -5,6 +5,7 @@
 import { ATTEMPT_MS } from "../api.js";
 import { ChronosError, isRetryable } from "../errors.js";
 import { performance } from "../timers.js";
+import { ExtraTries } from "../tries.js";
 import { lostReceipts, RECEIPTS_MAX, type Group, type Timing } from "./group.js";
 import type { Lease } from "./leases.js";
 import { Watch } from "./watch.js";
@@ -18,13 +19,39 @@ const EXTENSION_MS_MAX = 12 * 3_600_000;
 const RENEWAL_MS_MAX = 600;
 /** With a watch, at most this share of a lease passes between renewals. */
 const WATCHED_SHARE = 1 / 10;
-/** After a renewal has taken this long, a second one goes to another node or connection. */
-const SLOW_MS_MAX = 750;
+/** A slow node is spared for some response times, but a new leader must hear within this time. */
+const SPARED_MS_MAX = 2000;
 export const ENDED =
   "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
 
 /** Older nodes do not say which partition has failed. With them, each has a lane, by its number. */
 type Lane = "healthy" | "troubled" | number;
+type Outcome = "renewed" | "answered" | "unanswered";
+
+interface Renewal {
+  sentAt: number;
+  /** Since when its lane has been waiting for an answer. */
+  silentSince: number;
+  /** When an extra try is due. */
+  slowAt: number;
+  node?: number;
+}
+
+/** A lane's renewals. Each stays open for long, so that even a slow node's response counts. */
+class Traffic {
+  readonly tries = new ExtraTries();
+  readonly open = new Set<Renewal>();
+  /** The latest renewal, until it ends or one that it repeats succeeds. */
+  awaited: Renewal | undefined;
+
+  end(renewal: Renewal, isRenewed: boolean): void {
+    this.open.delete(renewal);
+    // A node that thaws also answers renewals that others have long overtaken.
+    const counts = isRenewed && this.awaited?.silentSince === renewal.silentSince;
+    if (counts) this.tries.succeeded(renewal.sentAt);
+    if (counts || this.awaited === renewal) this.awaited = undefined;
+  }
+}
 
 interface Host {
   onLost(lease: Lease, why: string): void;
@@ -44,10 +71,7 @@ export class Renewals {
   readonly #watch: Watch;
   /** The partitions whose last renewal has failed at a node. */
   readonly #troubled = new Set<number>();
-  /** Each lane's open renewal. It waits long, so that even a slow node's response counts. */
-  readonly #first = new Map<Lane, { isSlow: boolean }>();
-  /** The lanes with a second renewal beside a slow one. That soon makes way for another try. */
-  readonly #second = new Set<Lane>();
+  readonly #traffic = new Map<Lane, Traffic>();
 
   constructor(group: Group, host: Host) {
     this.#group = group;
@@ -70,11 +94,13 @@ export class Renewals {
       lanes.get(lane)?.push(lease);
     }
     for (const [lane, some] of lanes) {
-      const first = this.#first.get(lane);
-      const hasRoom = !first || (first.isSlow && !this.#second.has(lane));
-      const watchedMs = lane === "healthy" ? this.#watch.renewalMs : 0;
-      const isDue = some.some((lease) => lease.renewedAt + intervalMs(lease, watchedMs) <= now);
-      if (hasRoom && isDue) void this.#send(lane, some);
+      const traffic = this.#traffic.get(lane) ?? new Traffic();
+      this.#traffic.set(lane, traffic);
+      const { awaited, tries } = traffic;
+      const sparedMs = Math.min(4 * tries.recentMs, SPARED_MS_MAX);
+      const allowedMs = lane === "healthy" ? this.#watch.renewalMs || sparedMs : 0;
+      if (!some.some((lease) => lease.renewedAt + intervalMs(lease, allowedMs) <= now)) continue;
+      if (!awaited || (now >= awaited.slowAt && tries.take())) void this.#send(lane, traffic, some);
     }
   }
 
@@ -85,33 +111,38 @@ export class Renewals {
     return isTroubled || endsAt - now < event.lease_ms / 2 ? event.partition : "healthy";
   }
 
-  async #send(lane: Lane, leases: Lease[]): Promise<void> {
+  async #send(lane: Lane, traffic: Traffic, leases: Lease[]): Promise<void> {
     const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
-    const slowMs = Math.ceil(Math.min(ms / 6, SLOW_MS_MAX));
-    const isSecond = this.#first.has(lane);
-    const state = { isSlow: false };
-    if (isSecond) this.#second.add(lane);
-    else this.#first.set(lane, state);
-    const timeoutMs = isSecond ? 2 * slowMs : Math.min(ATTEMPT_MS, ms);
-    const notify = () => {
-      state.isSlow = true;
-      this.#watch.abandon();
-    };
+    const { tries, open, awaited: slow } = traffic;
+    const sentAt = performance.now();
+    const silentSince = slow?.silentSince ?? sentAt;
+    const slowMs = Math.min(ms / 6, tries.delayMs(sentAt - silentSince));
+    const own: Renewal = { sentAt, silentSince, slowAt: sentAt + slowMs };
+    const timeoutMs = Math.min(ATTEMPT_MS, ms);
+    // One renewal waits long for a troubled partition. The others are answered before they are slow.
+    const isPatient = lane !== "healthy" && open.size === 0;
     const timing = {
       timeoutMs,
-      leadersMs: Math.ceil((lane === "healthy" ? slowMs : timeoutMs) * (2 / 3)),
-      slow: { afterMs: slowMs, notify },
+      leadersMs: Math.ceil(Math.min(timeoutMs, isPatient ? Infinity : slowMs) * (2 / 3)),
+      way: { avoid: slow?.node, onChosen: (node: number) => (own.node = node) },
     };
+    open.add(own);
+    traffic.awaited = own;
     const requests = [];
     while (leases.length > 0) {
       requests.push(this.#renew(leases.splice(0, RECEIPTS_MAX), ms, timing));
     }
-    await Promise.all(requests);
-    (isSecond ? this.#second : this.#first).delete(lane);
+    const outcomes = await Promise.all(requests);
+    const isRenewed = outcomes.every((one) => one === "renewed");
+    traffic.end(own, isRenewed);
+    if (!slow || !open.has(slow) || outcomes.includes("unanswered")) return;
+    tries.overtook();
+    this.#group.redial(silentSince);
+    this.#watch.abandon();
   }
 
   /** Make one attempt to renew leases. If it fails, they stay due. */
-  async #renew(leases: Lease[], ms: number, timing: Timing): Promise<void> {
+  async #renew(leases: Lease[], ms: number, timing: Timing): Promise<Outcome> {
     const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
     const sentAt = performance.now();
     let answer: Answer;
@@ -128,7 +159,7 @@ export class Renewals {
       } else if (error.code === "connection_lost" || error.status === undefined) {
         // A TCP proxy refuses by hanging up. Only silence suggests that this worker is cut off.
         if (error.code === "connection_lost") for (const lease of leases) excuse(lease, ms);
-        return;
+        return "unanswered";
       } else answer = { unreachable: leases.map(({ event }) => event.partition), ...error.details };
     }
     const lost = new Set(answer.lost);
@@ -151,6 +182,7 @@ export class Renewals {
       if (lost.has(receipt)) this.#host.onLost(lease, why);
       else lease.endsAt = Math.max(lease.endsAt, sentAt + ms);
     }
+    return unreachable.size > 0 ? "answered" : "renewed";
   }
 }
 
@@ -163,6 +195,6 @@ function excuse(lease: Lease, ms: number): void {
 }
 
 /** Return the time between a lease's renewals. At least two thirds of it are left for each. */
-function intervalMs({ event: { lease_ms: ms } }: Lease, watchedMs: number): number {
-  return Math.max(Math.min(ms / 3, RENEWAL_MS_MAX), Math.min(ms * WATCHED_SHARE, watchedMs));
+function intervalMs({ event: { lease_ms: ms } }: Lease, allowedMs: number): number {
+  return Math.max(Math.min(ms / 3, RENEWAL_MS_MAX), Math.min(ms * WATCHED_SHARE, allowedMs));
 }

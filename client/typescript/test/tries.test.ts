@@ -1,0 +1,128 @@
+// Each use of extra tries, against a frozen node and against a slow one.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
+import { describe, it, type TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "../src/index.js";
+import { Link } from "../src/link.js";
+import { ExtraTries } from "../src/tries.js";
+import { Cable, client, fails, gate, setUp, until } from "./support.js";
+
+async function cabled(t: TestContext, timeout = "2m") {
+  const { topic } = await setUp(t);
+  const cable = await Cable.lay();
+  return { cable, topic, db: await client(t, cable.url, { timeout }) };
+}
+
+/** Run one long job, and return once its lease is being renewed. */
+async function working(t: TestContext) {
+  const { open, opened } = gate();
+  t.after(open);
+  const { cable, topic, db } = await cabled(t);
+  const errors: unknown[] = [];
+  await db.publish(topic, { json: 1 });
+  db.worker(topic, "g", () => opened, { pullWait: "1s", onError: (error) => errors.push(error) });
+  await until(() => cable.requests("extend") > 1);
+  return { cable, errors };
+}
+
+describe("extra tries", { concurrency: true }, () => {
+  it("are refilled by successes", () => {
+    const tries = new ExtraTries();
+    const spend = () => Array.from({ length: 20 }).filter(() => tries.take()).length;
+    assert.deepEqual([spend(), spend()], [4, 0]);
+    for (let n = 0; n < 100; n++) tries.succeeded(performance.now());
+    assert.equal(spend(), 4);
+  });
+
+  it("cost a frozen node at most five connections of a new client", async () => {
+    const cable = await Cable.lay();
+    cable.state = "silent";
+    await fails(connect(cable.url, { timeout: "8s" }), "timeout");
+    assert(cable.connections <= 5, `${cable.connections} connections`);
+  });
+
+  it("leave a new client its first connection to a slow node", async (t) => {
+    const cable = await Cable.lay();
+    cable.delayMs = 4000;
+    await client(t, cable.url);
+    assert(cable.connections <= 5, `${cable.connections} connections`);
+  });
+
+  it("get a publish past a frozen connection", async (t) => {
+    const { cable, topic, db } = await cabled(t, "11s");
+    cable.forget();
+    await db.publish(topic, { json: 1 });
+  });
+
+  it("do not repeat a publish that replaces", async (t) => {
+    const { cable, topic, db } = await cabled(t);
+    cable.delayMs = 1500;
+    await db.publish(topic, { id: "a", json: 1 }, { replace: true });
+    assert.equal(cable.requests("batch"), 1);
+  });
+
+  it("stop once a node is known to publish slowly", async (t) => {
+    const { cable, topic, db } = await cabled(t);
+    cable.delayMs = 2500;
+    await db.publish(topic, { json: 1 });
+    const before = cable.requests("batch");
+    await db.publish(topic, { json: 2 });
+    assert.equal(cable.requests("batch"), before + 1);
+  });
+
+  it("prefer the answer of the try that has stored the event", async () => {
+    const { open, opened } = gate();
+    const attempt = (_: AbortSignal, isExtra: boolean) => {
+      if (isExtra) setImmediate(open);
+      return isExtra ? Promise.resolve("duplicate") : opened.then(() => "stored");
+    };
+    const doubts = (answer: string) => answer === "duplicate";
+    assert.equal(await new ExtraTries().race(attempt, { doubts }), "stored");
+  });
+
+  it("get a renewal past a frozen connection", async (t) => {
+    const { cable, errors } = await working(t);
+    cable.forget();
+    const before = cable.requests("extend");
+    await sleep(11_000);
+    assert(cable.requests("extend") > before + 2);
+    assert.deepEqual(errors, []);
+  });
+
+  it("cost a frozen node at most five connections of a worker", async (t) => {
+    const { cable } = await working(t);
+    cable.state = "silent";
+    const before = cable.connections;
+    await sleep(11_000);
+    const opened = cable.connections - before;
+    cable.cut();
+    assert(opened <= 5, `${opened} connections`);
+  });
+
+  it("leave a worker its connection to a slow node", async (t) => {
+    const { cable, errors } = await working(t);
+    cable.delayMs = 2000;
+    await sleep(6000);
+    const before = cable.connections;
+    await sleep(5000);
+    assert.equal(cable.connections, before);
+    assert.deepEqual(errors, []);
+  });
+
+  it("are not needed for a poll whose response keeps arriving", async (t) => {
+    async function trickle(response: http.ServerResponse) {
+      for (let n = 0; n < 20; n++) await sleep(200, response.write("x"));
+      response.end();
+    }
+    const server = http.createServer((_, response) => void trickle(response));
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+    const link = new Link(url, undefined, undefined);
+    t.after(() => [server, link].forEach((one) => void one.close()));
+    const poll = { method: "GET", target: "/", body: undefined, signal: undefined };
+    assert.equal((await link.exchange({ ...poll, purpose: "polls" }, 3000)).text.length, 20);
+  });
+});
