@@ -36,6 +36,7 @@ from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
 from chronosdb.client.worker.handler_thread import shared_threads
+from chronosdb.client.worker.patience import StartPatience
 from chronosdb.client.worker.signals import on_signals
 from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
@@ -133,6 +134,7 @@ __all__ = [
     "Seams",
     "Sent",
     "SplitStatus",
+    "StartPatience",
     "StoredEvent",
     "Story",
     "StreamFactory",

@@ -28,6 +28,7 @@ from chronosdb.client.worker.consumer import Consumer, WorkerStuck
 from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
+from chronosdb.client.worker.patience import StartPatience
 from chronosdb.client.worker.signature import is_async
 from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.client.worker.turns import HandlerLane, Seat, Turns
@@ -132,7 +133,7 @@ class Supervisor:
         with self._outer_scope:
             if self._on_asyncio and not await internals.are_usable():
                 self._scope_type = PlainScope
-            await self._join_and_consume(handlers)
+            await self._run_patiently(handlers)
         if self._outer_scope.cancelled_caught:
             log.warning("no node answered in the grace period: events may be delivered again")
         if self._error is not None:
@@ -143,6 +144,25 @@ class Supervisor:
                 " call `worker.stop()`, or cancel only the task that runs the worker"
             )
         log.info("stopped")
+
+    async def _run_patiently(self, handlers: Sequence[Handler]) -> None:
+        """Start again while a node is too busy. Leaving the other groups frees their events."""
+        patience = StartPatience(self._now)
+        retry = self._db._cluster.retry  # noqa: SLF001 - not public
+        for delay_s in retry.delays_s():
+            try:
+                await self._join_and_consume(handlers)
+            except ChronosError as error:
+                if self.ready.is_set() or not patience.covers(error):
+                    raise
+                retry.check_loop()
+                log.warning("waiting to start: %r", str(error))
+            else:
+                return
+            self._subscriptions = []
+            with anyio.move_on_after(delay_s):
+                await self._stopping.wait()
+                return
 
     async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
         """Join each handler's group, consume until the worker has drained, and leave the groups."""

@@ -222,7 +222,7 @@ class Worker:
         SIGTERM is left alone if `signals` is false or the application has a handler for it.
         Cancellation releases unfinished events without counting a failure. The worker also stops
         after `max_events` calls. `on_call` receives a report of each call, on the event loop and
-        with the call's context variables.
+        with the call's context variables. Joining waits up to five minutes for a busy node.
 
         Raises:
             ChronosError: a group could not be joined, or a subscription failed permanently.

@@ -1,0 +1,55 @@
+"""A worker that starts beside a busy node waits for it (I42)."""
+
+import pytest
+import trio
+
+from chronosdb.client import AuthError, ChronosError, Overloaded, StartPatience, connect
+from chronosdb.wire import messages as m
+from tests.client.fake_node import fails_with, node_and_client, running_node, stays_silent
+from tests.client.worker.support import worker_of
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+BUSY = fails_with(Overloaded("busy"))
+
+
+async def handle(_event):
+    pass
+
+
+@pytest.mark.parametrize("answers", [[BUSY] * 30, [stays_silent] * 3], ids=["refused", "late"])
+async def test_it_joins_after_the_clients_timeout(answers, caplog):
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *answers)
+        async with worker_of(handle).running(db):
+            assert len(node.members) == 1
+    assert "waiting to start" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("error", "seconds"), [(Overloaded("busy"), 310), (AuthError("no"), 0)])
+async def test_the_wait_has_a_limit(error, seconds):
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[fails_with(error)] * 1000)
+        with pytest.raises(type(error)):
+            await worker_of(handle).run(db, signals=False)
+        assert trio.current_time() == pytest.approx(seconds, rel=0.04)
+
+
+async def test_a_stop_ends_the_wait():
+    worker = worker_of(handle)
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[BUSY] * 15, lambda *_: worker.stop(60), *[BUSY] * 1000)
+        with trio.fail_after(30):
+            await worker.run(db, signals=False)
+
+
+@pytest.mark.parametrize("port", ["accepts", "refuses", "drops"])
+async def test_only_a_port_that_accepts_counts_as_busy(port):
+    async with running_node() as node:
+        node.down = port == "refuses"
+        node.script(m.Hello, *[stays_silent] * 5)
+        dial = (lambda *_: trio.sleep_forever()) if port == "drops" else node.dial  # noqa: ASYNC105
+        with pytest.raises(ChronosError) as raised:
+            async with connect("node", stream_factory=dial):
+                pass
+    assert StartPatience(trio.current_time).covers(raised.value) == (port == "accepts")
