@@ -120,7 +120,7 @@ campaign: $(READY) ## repeat the fault injection with successive seeds: make cam
 pairs: S := $(or $(SEED),1)
 pairs: $(READY) ## run a campaign of random programs, and fail if two features have never met (40 minutes; needs Node and redis-server)
 	npm ci --ignore-scripts --prefix client/typescript
-	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 node:$(S)000..$(S)099
+	$(BIN)/python -m tests.handlers --pairs -j 2 real:$(S)001..$(S)013 twin:$(S)000..$(S)005 cluster:$(S)000..$(S)049 crowd:$(S)000..$(S)034 strain:$(S)000..$(S)011 node:$(S)000..$(S)099
 
 ideal: $(READY) ## compare the waits of 200 workloads with an ideal queue's (6 minutes)
 	$(BIN)/python -m tests.ideal 1..200 -j 2

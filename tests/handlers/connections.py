@@ -108,6 +108,10 @@ class Connections:
         for stream in self._streams:
             stream.close()
 
+    @property
+    def opened(self):
+        return len(self._streams)
+
     def forget(self):
         for stream in self._streams:
             stream.is_forgotten = True

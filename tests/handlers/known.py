@@ -16,7 +16,13 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-KNOWN: tuple[Known, ...] = ()
+KNOWN: tuple[Known, ...] = (
+    Known(
+        "On a narrow link, heartbeats and requests wait behind megabytes.",
+        ("slow_nodes_keep_leading", "publishes_are_served"),
+        ("narrow",),
+    ),
+)
 
 
 def known_as(finding):

@@ -48,7 +48,11 @@ class Producers:
     def _row(self, job):
         """Return the arguments of `prepare_event`. They are the same when a job is repeated."""
         publish = self._world.history.publishes[job]
-        row = {"payload": job.token, "message_id": job.name, "key": job.key}
+        row = {
+            "payload": self._world.program.payload_of(job),
+            "message_id": job.name,
+            "key": job.key,
+        }
         if job.after_s:
             row["at"] = self._world.stage.ms_at(publish.called_s + job.after_s)
         if publish.expires_s < inf:
@@ -60,6 +64,11 @@ class Producers:
             await self.native.publish(topic, **rows[0])
         else:
             await self.native.publish_many(topic, [prepare_event(topic, **row) for row in rows])
+
+    async def _publisher(self, topic, rows):
+        async with self.native.publisher(topic, strict=True) as publisher:
+            for row in rows:
+                await publisher.send(**row)
 
     async def _thawed(self, topic, rows):
         await self.thawed.publish(topic, **rows[0])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from math import inf
+from random import Random
 
 #: By kind of queue: its topic, and the topic of its second priority.
 TOPICS = {
@@ -128,6 +129,8 @@ class Program:
     disk_s: float = 0
     #: Whether the Python clients in the generator's process reach only a load balancer.
     has_one_address: bool = False
+    #: By job name, the sizes of the payloads that hold more than a token.
+    payload_bytes: dict = field(default_factory=dict, repr=False)
 
     @property
     def topic(self):
@@ -149,6 +152,11 @@ class Program:
     def places(self):
         """Each consumer with its group. Steps refer to a consumer by its index in this list."""
         return [(group, one) for group in self.groups for one in group.consumers]
+
+    def payload_of(self, job):
+        if not (size := self.payload_bytes.get(job.name)):
+            return job.token
+        return (job.token + Random(job.name).randbytes(size // 2).hex())[:size]
 
     def topic_of(self, job):
         return self.side_topic if job.is_side else self.topic

@@ -48,6 +48,19 @@ def test_long_jobs_outlast_an_outage(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", soak_after(4, range(12)))
+def test_slowness_and_size_only_delay(seed):
+    assert new_faults(generate("strain", seed)) == []
+
+
+@pytest.mark.long
+def test_a_worker_that_starts_during_a_slow_reset_waits_for_it(caplog):
+    reset = [("hang_disk", 0, 25), ("wait", 0.1), ("reset", 0), ("wait", 0.1), ("deploy", 0)]
+    check("shared", [*publish(jobs("a", 2)), ("wait", 2), *reset])
+    assert "waiting to start" in caplog.text
+
+
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_history():
     first, second = (trial(generate("node", 9))[0] for _ in range(2))
     assert [(one.job, one.start_s) for one in first.calls] == [

@@ -119,6 +119,8 @@ BAD = {
     "stories_are_found": case([(A, 0)], **reading("story", (A, False))),
     "new_groups_get_everything": case([(A, 0)], **reading("new group", [])),
     "publishes_are_served": case([], **reading("publish", ("native", [A], "Timeout"))),
+    "slow_nodes_are_spared": case([], **reading("visit", 6)),
+    "slow_nodes_keep_leading": case([], **reading("lost leases", 1)),
     "right_clocks_are_trusted": case([], **reading("fenced", (0, ["m2"]))),
     "operations_succeed": case([], **split(1, 62, "failed")),
 }
@@ -749,3 +751,15 @@ def test_a_split_briefly_takes_a_rate_that_nodes_share(machines, rate, start_s, 
     program, history = case([(A, 0), (B, start_s)], limits={"rate": rate}, **fields)
     program = replace(program, machines=(1,) * machines)
     assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("error", "rules"), [("", set()), ("Timeout", {"publishes_are_served"})])
+def test_a_narrow_link_excuses_delays_but_no_failure(error, rules):
+    publish = Reading("publish", 1, 20, ("native", [A], error))
+    assert broken(*case([(A, 9)], spans=[Span("narrow", (), 0, 30)], readings=[publish])) == rules
+
+
+def test_a_slow_node_excuses_no_repeat():
+    assert "no_needless_repeat" in broken(
+        *case([(A, 0), (A, 9)], spans=[Span("slow_down", (), 0, 30)])
+    )

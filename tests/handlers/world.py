@@ -165,6 +165,11 @@ class World:
         name = name_in(payload)
         if name is not None and name not in self.jobs:
             self.report("no_phantom", f"nobody has published {payload!r}")
+        elif (
+            name in self.program.payload_bytes
+            and self.program.payload_of(self.jobs[name]).encode() not in payload
+        ):
+            self.report("no_phantom", f"the payload of {name} has changed")
         return self.jobs.get(name, _OTHER)
 
     # ---- for steps ---------------------------------------------------------------------------

@@ -31,6 +31,20 @@ from tests.support.webhooks import ADDRESS
 
 @final
 @dataclass(slots=True)
+class Bottleneck:
+    """A line that carries the chunks of several connections, one after another."""
+
+    bytes_per_s: float
+    _free_s: float = 0.0
+
+    def delay_s(self, size: int) -> float:
+        """Queue a chunk, and return the time until it has passed."""
+        self._free_s = max(self._free_s, trio.current_time()) + size / self.bytes_per_s
+        return self._free_s - trio.current_time()
+
+
+@final
+@dataclass(slots=True)
 class Link:
     """The properties of the path from one host to another."""
 
@@ -39,6 +53,9 @@ class Link:
     jitter_s: float
     bytes_per_s: float
     blocked: bool = False
+    bottleneck: Bottleneck | None = None
+    #: How long a new connection waits in the target's accept queue.
+    accept_s: float = 0.0
 
 
 @final
@@ -54,7 +71,7 @@ class Wire(Pipe):
         self._transit: deque[tuple[float, bytes]] = deque()
         self._transit_bytes = 0
         #: The arrival time of the last chunk. It never decreases, so chunks stay in order.
-        self._last_s = 0.0
+        self._last_s = trio.current_time() + link.accept_s
         #: The number of bytes that still get through before the connection breaks.
         self.breaks_after: int | None = None
         #: Whether the connection is broken. The receiver notices at `_last_s`.
@@ -70,7 +87,7 @@ class Wire(Pipe):
     def send_now(self, data: bytes | memoryview) -> int:
         if self.ended or self.severed or self.deserted or self.broken:
             return 0
-        piece = data[: max(0, BUFFER_BYTES - self._transit_bytes - len(self._data))]
+        piece = data[: self._room()]
         if piece:
             self._carry(piece)
         return len(piece)
@@ -83,7 +100,7 @@ class Wire(Pipe):
                 raise trio.ClosedResourceError
             if self.severed or self.deserted or (self.broken and not self.link.blocked):
                 raise trio.BrokenResourceError
-            room = BUFFER_BYTES - self._transit_bytes - len(self._data)
+            room = self._room()
             if room <= 0:
                 await self._changed.wait()
                 continue
@@ -139,6 +156,11 @@ class Wire(Pipe):
         self._last_s = max(self._last_s, earliest_s)
         self.notify()
 
+    def _room(self) -> int:
+        """Return how much may be sent. Without a threshold, a bottleneck's chunks would only shrink."""
+        room = BUFFER_BYTES - self._transit_bytes - len(self._data)
+        return room if room > (BUFFER_BYTES // 4 if self.link.bottleneck else 0) else 0
+
     def _carry(self, piece: bytes) -> None:
         self._network.trace.note("send", self._name, piece)
         if self.breaks_after is not None:
@@ -156,6 +178,8 @@ class Wire(Pipe):
     def _put(self, piece: bytes) -> None:
         link = self.link
         delay_s = link.latency_s + link.jitter_s * self._network.random.random()
+        if link.bottleneck is not None:
+            delay_s += link.bottleneck.delay_s(len(piece))
         arrival_s = max(self._last_s, trio.current_time() + delay_s) + len(piece) / link.bytes_per_s
         self._last_s = arrival_s
         self._transit.append((arrival_s, piece))

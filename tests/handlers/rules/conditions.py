@@ -43,6 +43,8 @@ class Conditions:
         self.restores = [(begin_s, end_s) for _, begin_s, end_s in history.restores]
         self.overloads = [(one.begin_s, one.end_s) for one in history.read("overload")]
         self.splits = history.periods_of("split")
+        #: When anything may be late, but nothing may fail or repeat.
+        self.strains = widened(history.periods_of("slow_down", "narrow"), 1)
         #: When nothing had to work, because a majority was out or had only just returned.
         self.down = union([*self._without_majority(), *widened(self.restores, RECOVERY_S)])
         edges = [(time_s, time_s) for outage in self.outages for time_s in outage]

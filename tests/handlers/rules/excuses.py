@@ -46,7 +46,7 @@ def excused(view, job):
 @lru_cache(maxsize=1)
 def _standstills(view):
     """Return the periods in which the whole group may stand still."""
-    found = [*widened(view.resets, MOVE_S), *view.around.split_pauses]
+    found = [*widened(view.resets, MOVE_S), *view.around.split_pauses, *view.around.strains]
     for life in (one for one in view.lives if one.was_killed):
         found.append((life.left_s, life.left_s + MOVE_S))
         # A split changes the leader, which waits for the reports of those it has not missed.

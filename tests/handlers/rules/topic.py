@@ -1,4 +1,4 @@
-"""What the topic holds and reports, and when it must serve: I1, I5, I12, I13, I28 and I31 to I35."""
+"""What the topic holds and reports, and when it must serve: I1, I5, I12, I13, I28, I31 to I35 and I42."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ _SPLIT_S = 5.0
 _PUBLISH_S = 2.0
 #: A thawed producer first waits for its old connection, and then makes a new one.
 _THAW_S = 4.0
+_CONNECTIONS = 5
 
 
 def _readings(around, *names):
@@ -199,11 +200,27 @@ def publishes_are_served(around):
         allowed_s = (_SPLIT_S if is_split else _PUBLISH_S) + around.slack_s
         allowed_s += _THAW_S * (via == "thawed")
         is_slow = span[1] - span[0] > allowed_s and not overlap(around.unsettled, *span)
+        is_slow &= not overlap(around.strains, *span)
         is_slow &= via not in {"celery", "django"}  # They send a batch task by task.
         yield Judged(not overlap(around.down, *span))
         if (error or is_slow) and not overlap(around.down, *span):
             text = f"a publish through {via} took from {span[0]:.1f} to {span[1]:.1f}"
             yield f"{text}: {error or 'it succeeded'}", via, *around.steps_during(*span)
+
+
+def slow_nodes_are_spared(around):
+    for reading in around.history.read("visit"):
+        yield Judged(1)
+        if reading.value > _CONNECTIONS:
+            yield f"one call at {reading.begin_s:.1f} has opened {reading.value} connections"
+
+
+def slow_nodes_keep_leading(around):
+    for reading in around.history.read("lost leases"):
+        yield Judged(1)
+        if reading.value:
+            text = f"nodes have lost their leases {reading.value} times since {reading.begin_s:.1f}"
+            yield text, *around.steps_during(reading.begin_s, reading.end_s)
 
 
 def right_clocks_are_trusted(around):
@@ -241,5 +258,7 @@ RULES = (
     stories_are_found,
     new_groups_get_everything,
     outages_raise_alerts,
+    slow_nodes_are_spared,
+    slow_nodes_keep_leading,
 )
 TIMED_RULES = (publishes_are_served, right_clocks_are_trusted, operations_succeed)

@@ -6,7 +6,17 @@ all that it has done to its surroundings is undone, such as a pause or a killed 
 
 from inspect import iscoroutinefunction
 
-from tests.handlers.steps import audit, consumers, events, groups, growing, machines, network, work
+from tests.handlers.steps import (
+    audit,
+    consumers,
+    events,
+    groups,
+    growing,
+    machines,
+    network,
+    strain,
+    work,
+)
 
 
 def _steps(*modules):
@@ -18,4 +28,4 @@ def _steps(*modules):
 STEPS = _steps(audit, consumers, events, groups, growing, machines)
 STEPS |= dict.fromkeys(work.BATCHES, work.publish) | _steps(work)
 #: Also those that no program draws at random.
-ALL_STEPS = STEPS | _steps(network)
+ALL_STEPS = STEPS | _steps(network, strain)
