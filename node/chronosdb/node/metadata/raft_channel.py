@@ -66,7 +66,7 @@ class RaftChannel(Transport):
 
     @override
     def has_capacity(self, peer: str) -> bool:
-        return self._peers.has_capacity(peer) and not any(
+        return self._peers.has_capacity(peer, Channel.RAFT) and not any(
             one.peer == peer and one.message.get("serialized") for one in self._held
         )
 

@@ -33,6 +33,8 @@ from chronosdb.wire.unreadable import UNREADABLE
 PROTOCOL: Final = "chronosdb-peer/1"
 #: Opens a tunnel. An older node refuses it, and so does not take it for the peer's new connection.
 TUNNEL_PROTOCOL: Final = "chronosdb-relay/1"
+#: Opens the second connection of a link, for large calls. From feature level 8.
+BULK_PROTOCOL: Final = "chronosdb-bulk/1"
 NONCE_BYTES: Final = 32
 _PROOF_BYTES: Final = 32
 #: Keeps a refusal within one handshake frame, even with multibyte characters.
@@ -261,6 +263,7 @@ class InboundHandshake:
         #: The dialler's claimed node id; authenticated once `conclude` returns.
         self.peer = ""
         self.is_tunnel = False
+        self.is_bulk = False
 
     def challenge(self, frame: bytes) -> bytes:
         """Process the Hello and return the challenge to send.
@@ -277,6 +280,7 @@ class InboundHandshake:
             raise _rejection(*found)
         self.peer = hello.sender
         self.is_tunnel = hello.protocol == TUNNEL_PROTOCOL
+        self.is_bulk = hello.protocol == BULK_PROTOCOL
         self._directory_id = hello.directory_id
         self._level = hello.level
         answer = msgspec.msgpack.encode(
@@ -321,7 +325,7 @@ class InboundHandshake:
 
     def _hello_problem(self, hello: Hello) -> tuple[Refusal, str] | None:
         me = self._me
-        if hello.protocol not in {PROTOCOL, TUNNEL_PROTOCOL}:
+        if hello.protocol not in {PROTOCOL, TUNNEL_PROTOCOL, BULK_PROTOCOL}:
             return Refusal.PROTOCOL, f"expected protocol {PROTOCOL}, got {hello.protocol}"
         if hello.cluster_id != me.cluster_id and not (self._is_alone and self._claimant):
             return Refusal.CLUSTER, f"this is cluster {me.cluster_id}, not {hello.cluster_id}"

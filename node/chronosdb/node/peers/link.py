@@ -2,6 +2,9 @@
 
 Each direction has its own connection, on which the dialler sends. Both nodes may therefore dial at
 any time without coordination; the newest connection replaces older ones.
+
+Large calls take a second, *bulk* connection, so that Raft and heartbeats neither wait behind them nor
+share their retransmissions (guarantee I42). The two connections open and end together.
 """
 
 from __future__ import annotations
@@ -9,13 +12,15 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
 from chronosdb.node.peers.handshake import (
+    BULK_PROTOCOL,
     PROTOCOL,
     TUNNEL_PROTOCOL,
     Keys,
@@ -33,6 +38,7 @@ from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.streams import Dial, Stream
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire.errors import Conflict, ConnectionLost
 
 logger = logging.getLogger(__name__)
@@ -42,6 +48,10 @@ _HANDSHAKE_S: Final = 3.0
 #: The ping interval and timeout. TCP alone is slow to detect a dead host or a healed network.
 _PING_S: Final = 1.0
 _PING_TIMEOUT_S: Final = 3.5
+#: Those of a bulk connection are this many times as long. A full link can starve it for seconds.
+_BULK_PATIENCE: Final = 3
+#: A larger call takes the bulk connection.
+SMALL_CALL_BYTES: Final = 4096
 _BACKOFF_MIN_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 1.0
 #: Within this time, a peer that finds a port closed dials it at least twice.
@@ -68,6 +78,26 @@ class LinkContext:
     on_refused: Callable[[str, Refused], None]
 
 
+class _Opened(NamedTuple):
+    """A connection after its handshake."""
+
+    stream: trio.abc.HalfCloseableStream
+    reader: FrameReader
+    keys: Keys
+
+    def start(self, nursery: trio.Nursery, patience: int = 1) -> SendQueue:
+        """Start the tasks that write to the connection and watch it, and return its queue."""
+        outgoing = SendQueue(self.stream, Sealer(self.keys.dialler))
+        nursery.start_soon(_ping, outgoing, patience * _PING_S)
+        nursery.start_soon(outgoing.pump)
+        nursery.start_soon(_watch, self, patience * _PING_TIMEOUT_S)
+        return outgoing
+
+
+class _NotOpened(Exception):
+    """A connection could not be opened. The text says why."""
+
+
 class Link:
     """Maintains the outbound connection to one peer."""
 
@@ -83,6 +113,8 @@ class Link:
         self._found = False
         #: None while disconnected; frames are then dropped.
         self._outgoing: SendQueue | None = None
+        #: The same queue, if the peer is too old for a bulk connection.
+        self._bulk: SendQueue | None = None
         self._problem = ""
         #: The secret that the peer accepted last.
         self._secret = context.me.secret
@@ -95,14 +127,17 @@ class Link:
         """Whether the link is connected."""
         return self._outgoing is not None
 
-    @property
-    def has_capacity(self) -> bool:
-        """Whether the send queue can take a large frame."""
-        return self._outgoing is not None and self._outgoing.has_capacity
+    def has_capacity(self, channel: int) -> bool:
+        """Tell whether the queues that a channel uses can take a large frame."""
+        if self._outgoing is None or self._bulk is None:
+            return False
+        return self._outgoing.has_capacity and (self._bulk.has_capacity or channel != Channel.CALLS)
 
     def send(self, channel: int, body: bytes) -> bool:
         """Queue a frame; return False if it is dropped."""
-        return self._outgoing is not None and self._outgoing.add(channel, body)
+        is_bulk = len(body) > SMALL_CALL_BYTES and channel == Channel.CALLS
+        queue = self._bulk if is_bulk else self._outgoing
+        return queue is not None and queue.add(channel, body)
 
     async def run(self) -> None:
         """Connect, send queued frames and reconnect, until cancelled."""
@@ -171,33 +206,45 @@ class Link:
 
     async def _connect_with(self, secret: bytes) -> str:
         """Do the work of `_connect` with one secret. Raises Refused."""
+        async with AsyncExitStack() as streams:
+            bulk = None
+            try:
+                main = await self._open(streams, self._dial, secret, PROTOCOL)
+                self._redial = main.stream.redial if isinstance(main.stream, Stream) else None
+                if self._context.validator.levels[self._peer] >= FeatureLevel.V8:
+                    bulk = await self._open(
+                        streams, self._redial or self._dial, secret, BULK_PROTOCOL
+                    )
+            except _NotOpened as problem:
+                return str(problem)
+            self._secret = secret
+            return await self._serve(main, bulk)
+
+    async def _open(
+        self, streams: AsyncExitStack, dial: Dial, secret: bytes, protocol: str
+    ) -> _Opened:
+        """Open a connection that `streams` will close. Raises Refused or `_NotOpened`."""
+        address = self._addresses[0]
         try:
             with trio.fail_after(_DIAL_S):
-                stream = await self._dial()
+                stream = await dial()
         except trio.TooSlowError:
-            return f"connecting to {self._addresses[0]} timed out"
+            raise _NotOpened(f"connecting to {address} timed out") from None
         except OSError as error:
-            return f"{self._addresses[0]} cannot be reached: {error}"
-        try:
-            return await self._use(stream, secret)
-        finally:
-            await trio.aclose_forcefully(stream)
-
-    async def _use(self, stream: trio.abc.Stream, secret: bytes) -> str:
+            raise _NotOpened(f"{address} cannot be reached: {error}") from None
+        streams.push_async_callback(trio.aclose_forcefully, stream)
         reader = FrameReader()
         try:
             with trio.fail_after(_HANDSHAKE_S):
-                keys = await self._handshake(stream, reader, secret)
+                keys = await self._handshake(stream, reader, secret, protocol)
         except BadFrame as error:
-            return f"{self._addresses[0]} is not a ChronosDB peer port: {error}"
+            raise _NotOpened(f"{address} is not a ChronosDB peer port: {error}") from None
         except (trio.TooSlowError, trio.BrokenResourceError):
-            return f"{self._addresses[0]} did not finish the handshake"
-        self._secret = secret
-        self._redial = stream.redial if isinstance(stream, Stream) else None
-        return await self._serve(stream, reader, keys)
+            raise _NotOpened(f"{address} did not finish the handshake") from None
+        return _Opened(stream, reader, keys)
 
     async def _handshake(
-        self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes, protocol: str = PROTOCOL
+        self, stream: trio.abc.Stream, reader: FrameReader, secret: bytes, protocol: str
     ) -> Keys:
         context = self._context
         expected = context.validator.directory_id(self._peer)
@@ -215,28 +262,21 @@ class Link:
         await stream.send_all(framed(proof))
         return handshake.conclude(await read_frame(stream, reader))
 
-    async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
-        self._outgoing = SendQueue(stream, Sealer(keys.dialler))
+    async def _serve(self, main: _Opened, bulk: _Opened | None) -> str:
         self._found = True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
-        self._context.on_up(self._peer)
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._ping, self._outgoing)
-                nursery.start_soon(self._outgoing.pump)
-                nursery.start_soon(_watch, stream, reader, Opener(keys.acceptor))
+                self._outgoing = main.start(nursery)
+                self._bulk = bulk.start(nursery, _BULK_PATIENCE) if bulk else self._outgoing
+                self._context.on_up(self._peer)
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
         finally:
-            self._outgoing = None
+            self._outgoing = self._bulk = None
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
-
-    async def _ping(self, outgoing: SendQueue) -> None:
-        while True:
-            outgoing.add(Channel.PING, b"")
-            await wait_until(next_tick_s(_PING_S))
 
     def _report(self, problem: str) -> None:
         """Log a connection problem, unless it repeats the previous one."""
@@ -245,10 +285,18 @@ class Link:
             self._problem = problem
 
 
-async def _watch(stream: trio.abc.Stream, reader: FrameReader, opener: Opener) -> None:
-    """Read ping responses; raise if they time out or any other frame arrives."""
+async def _ping(outgoing: SendQueue, interval_s: float) -> None:
     while True:
-        with trio.move_on_after(_PING_TIMEOUT_S) as timeout:
+        outgoing.add(Channel.PING, b"")
+        await wait_until(next_tick_s(interval_s))
+
+
+async def _watch(opened: _Opened, timeout_s: float) -> None:
+    """Read ping responses; raise if they time out or any other frame arrives."""
+    stream, reader, keys = opened
+    opener = Opener(keys.acceptor)
+    while True:
+        with trio.move_on_after(timeout_s) as timeout:
             channel, body = opener.open(await read_frame(stream, reader))
             if channel != Channel.PING or body:
                 raise BadFrame("unexpected frame on an outbound connection: expected only pings")

@@ -2,7 +2,7 @@
 
 An unauthenticated connection costs at most a task, a kilobyte and a few seconds. Their number is
 limited, and the oldest is evicted first because real peers authenticate quickly. Frames then go to
-their channel's handler in order, and only from each peer's newest connection.
+their channel's handler in order, and only from each peer's newest link.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 
 _HANDSHAKE_S: Final = 5.0
 _HANDSHAKES_MAX: Final = 64
-#: Peers ping every second, so a connection that is idle this long is dead.
+#: Peers ping every few seconds, so a connection that is idle this long is dead.
 _IDLE_TIMEOUT_S: Final = 10.0
 #: While data arrives, send a ping this often: the peer's ping may be queued behind a large frame.
 _KEEPALIVE_S: Final = 1.0
@@ -75,24 +75,28 @@ class Listener:
         self._context = context
         #: Connections still in the handshake, oldest first.
         self._handshakes: dict[trio.CancelScope, None] = {}
-        #: The newest connection of each peer. Invariant: only these deliver frames.
-        self._current: dict[str, trio.CancelScope] = {}
+        #: The newest connections, by peer and whether they are for large calls. Invariant: only these
+        #: deliver frames.
+        self._current: dict[tuple[str, bool], trio.CancelScope] = {}
         #: Serves a relayed client. While it is None, tunnels are closed at once.
         self.serve_tunnel: Callable[[Stream], Awaitable[None]] | None = None
 
     @property
     def connected(self) -> list[str]:
         """The peers that are connected to this node."""
-        return list(self._current)
+        return list(dict.fromkeys(peer for peer, _ in self._current))
 
     async def run(self, listeners: Listeners) -> None:
         """Accept connections, until cancelled."""
         await trio.serve_listeners(self._accept, list(listeners))
 
     def drop(self, peer: str) -> None:
-        """Close a peer's inbound connection."""
-        scope = self._current.pop(peer, None)
-        if scope is not None:
+        """Close a peer's inbound connections."""
+        for is_bulk in (False, True):
+            self._close((peer, is_bulk))
+
+    def _close(self, place: tuple[str, bool]) -> None:
+        if (scope := self._current.pop(place, None)) is not None:
             scope.cancel()
 
     async def _accept(self, stream: Stream) -> None:
@@ -120,7 +124,7 @@ class Listener:
         if keys is None:
             return
         if not handshake.is_tunnel:
-            await self._serve(handshake.peer, stream, reader, keys)
+            await self._serve((handshake.peer, handshake.is_bulk), stream, reader, keys)
         elif self.serve_tunnel is not None:
             await self.serve_tunnel(
                 Tunnel(handshake.peer, stream, reader, (keys.acceptor, keys.dialler))
@@ -143,20 +147,28 @@ class Listener:
             finally:
                 self._handshakes.pop(scope, None)
 
-    async def _serve(self, peer: str, stream: Stream, reader: FrameReader, keys: Keys) -> None:
+    async def _serve(
+        self, place: tuple[str, bool], stream: Stream, reader: FrameReader, keys: Keys
+    ) -> None:
+        peer, is_bulk = place
         reader.trust()
-        self.drop(peer)
+        self._close(place)
+        self._close((peer, True))
         with trio.CancelScope() as scope:
-            self._current[peer] = scope
-            self._context.on_connected(peer)
+            self._current[place] = scope
+            if not is_bulk:
+                self._context.on_connected(peer)
             try:
-                await self._read(peer, stream, reader, keys)
+                await self._read(place, stream, reader, keys)
             finally:
-                if self._current.get(peer) is scope:
-                    del self._current[peer]
+                if self._current.get(place) is scope:
+                    del self._current[place]
 
-    async def _read(self, peer: str, stream: Stream, reader: FrameReader, keys: Keys) -> None:
-        scope = self._current[peer]
+    async def _read(
+        self, place: tuple[str, bool], stream: Stream, reader: FrameReader, keys: Keys
+    ) -> None:
+        peer, _ = place
+        scope = self._current[place]
         opener = Opener(keys.dialler)
         sealer = Sealer(keys.acceptor)
         handlers = self._context.handlers
@@ -168,7 +180,7 @@ class Listener:
             nonlocal is_pinged
             reader.receive(data)
             # A cancelled task runs until its next checkpoint: it must not deliver until then.
-            while self._current.get(peer) is scope and (frame := reader.next_frame()) is not None:
+            while self._current.get(place) is scope and (frame := reader.next_frame()) is not None:
                 channel, body = opener.open(frame)
                 if channel == Channel.PING:
                     is_pinged = True

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import trio
 
 from chronosdb.node.datadir.bootstrap import is_restored
+from chronosdb.node.peers.frames import Channel
 from chronosdb.node.peers.handshake import Displaced, LocalNode, Refusal, Refused
 from chronosdb.node.peers.link import Link, LinkContext
 from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
@@ -116,9 +117,9 @@ class Peers:
         """Return whether the outbound connection to `peer` is open."""
         return peer in self._links and self._links[peer][0].is_up
 
-    def has_capacity(self, peer: str) -> bool:
-        """Return whether the queue to `peer` can take a large frame."""
-        return peer in self._links and self._links[peer][0].has_capacity
+    def has_capacity(self, peer: str, channel: int = Channel.CALLS) -> bool:
+        """Return whether the link to `peer` can take a large frame on a channel."""
+        return peer in self._links and self._links[peer][0].has_capacity(channel)
 
     def send(self, peer: str, channel: int, body: bytes) -> bool:
         """Queue a frame without blocking; return False if it is dropped."""

@@ -1,7 +1,7 @@
-"""Request/response calls between peers, over one connection per direction.
+"""Request/response calls between peers, over one link per direction.
 
 A response can be lost with its connection, so a failed request has an unknown outcome and must be
-safe to retry. The caller sets the deadline.
+safe to retry. The caller sets the deadline. A small call may overtake a large one.
 
 Small requests that come in large numbers can be *bundled*: those of one turn share a frame, and so
 do their responses. Each is still served and answered by itself. Bundles need feature level 8.

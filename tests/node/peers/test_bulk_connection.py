@@ -1,0 +1,84 @@
+"""Control messages do not wait behind large calls (I42)."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.node.peers.frames import Channel
+from chronosdb.node.peers.membership import PeerInfo
+from chronosdb.node.peers.rpc import RpcEndpoint
+from chronosdb.raft import LATEST_LEVEL
+from chronosdb.testing.random_source import Random
+from tests.node.peers.support import Node
+from tests.support.memory_network import MemoryHosts
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+MB = 1_000_000
+
+
+@asynccontextmanager
+async def slow_pair(level=LATEST_LEVEL):
+    """Yield two nodes at 1 MB/s, each with an endpoint `calls` that echoes."""
+    hosts = MemoryHosts()
+    hosts.bytes_per_s = MB
+    pair = Node(hosts, "a", "b"), Node(hosts, "b", "a", level=level)
+    async with trio.open_nursery() as nursery:
+        for node in pair:
+            node.calls = RpcEndpoint(node.peers, Random(node.host))
+            node.calls.serve_without_task("echo", lambda _, body, respond: respond(body))
+            await nursery.start(node.calls.run)
+            await nursery.start(node.run)
+        await trio.sleep(1)
+        yield pair
+        nursery.cancel_scope.cancel()
+
+
+def fill(node, peer, size):
+    while node.calls.call(peer, "echo", bytes(size), lambda _: None):
+        pass
+
+
+@pytest.mark.long
+async def test_a_small_call_passes_full_queues_in_both_directions():
+    async with slow_pair() as (a, b):
+        fill(a, "b", MB)
+        fill(b, "a", MB)
+        with trio.fail_after(0.1):
+            assert await a.calls.request("b", "echo", b"!") == b"!"
+
+
+@pytest.mark.long
+async def test_calls_leave_room_for_raft():
+    async with slow_pair() as (a, b):
+        fill(a, "b", 100_000)
+        assert not a.peers.has_capacity("b")
+        assert a.peers.has_capacity("b", Channel.RAFT)
+        assert a.send("b", bytes(150_000))
+        await trio.sleep(0.3)
+        assert b.received == [("a", bytes(150_000))]
+
+
+async def test_an_older_peer_gets_one_connection():
+    async with slow_pair(level=7) as (a, b):
+        assert await a.calls.request("b", "echo", bytes(100_000)) == bytes(100_000)
+        assert len(b.peers._listener._current) == 1
+
+
+@pytest.mark.parametrize("after_s", [0.05, 0.15], ids=["request", "response"])
+async def test_a_broken_bulk_connection_fails_its_call_and_is_replaced(after_s):
+    responses = []
+    async with slow_pair() as (a, b):
+        a.calls.call("b", "echo", bytes(100_000), responses.append)
+        await trio.sleep(after_s)
+        receiver, sender = (b, "a") if after_s < 0.1 else (a, "b")
+        receiver.peers._listener._close((sender, True))
+        await trio.sleep(0.5)
+        assert responses == [None]
+        assert await a.calls.request("b", "echo", bytes(100_000)) == bytes(100_000)
+
+
+async def test_a_removed_peer_loses_both_connections():
+    async with slow_pair() as (_, b):
+        b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
+        assert not b.peers._listener.connected
