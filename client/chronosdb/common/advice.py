@@ -13,8 +13,11 @@ Interface: TypeAlias = Literal["shell", "http", "kafka"]
 
 #: The next step after an error whose cause may lie anywhere in the cluster.
 SEE_STATUS: Final = "see `chronos cluster status`"
-#: What it means if a node has taken a write, and does not answer.
-STALL_ADVICE: Final = f"a disk may hang, or most replicas may be out of reach; {SEE_STATUS}"
+#: What it can mean if a node does not answer, and nothing shows why.
+STALL_ADVICE: Final = (
+    "the node may be overloaded, the network may be slow, a disk may hang, or most replicas may be"
+    f" out of reach; {SEE_STATUS}"
+)
 #: What it means if a partition's leader is out of reach, and stays the leader.
 FAILOVER_ADVICE: Final = (
     f"if no other node takes over, the cluster may have lost its majority; {SEE_STATUS}"

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from chronosdb.client.consuming.byte_credits import ByteCredits
 from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
 from chronosdb.client.consuming.outcomes import Verdict
@@ -22,6 +23,7 @@ from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.consuming.suspends import Suspends
 from chronosdb.client.consuming.window import Window
 from chronosdb.client.network.connection import Connection, Sink
+from chronosdb.client.network.downlink import FIRST_WINDOW_BYTES
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_LABEL_CHARS
@@ -32,6 +34,8 @@ MAX_RUNS: Final = 4096
 _COOPERATIVE_LEVEL: Final = 1
 #: From this feature level on, a node accepts a nack that does not count as a failed attempt.
 _POSTPONING_LEVEL: Final = 2
+#: From this feature level on, a node obeys `Subscribe.first_bytes`.
+_PACING_LEVEL: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,10 +116,10 @@ class Attachment:
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
         #: The response futures of the queued Acks that a caller waits for.
         self._awaited: set[ResponseFuture] = set()
-        #: The credits and bytes for the next Credit message, and whether it is queued.
-        self._granting = self._freed_bytes = 0
+        #: The credits for the next Credit message, and whether it is queued.
+        self._granting = 0
         self._credit_queued = False
-        self._buffer_bytes = 0
+        self._bytes = ByteCredits()
 
     @property
     def is_live(self) -> bool:
@@ -136,7 +140,10 @@ class Attachment:
         `sink` and `leave` are passed to `Connection.bind`. `holds_nothing` tells the node that it
         need not wait for this consumer to report its leases.
         """
-        self._buffer_bytes = options.buffer_bytes
+        first_bytes = options.buffer_bytes
+        if self.connection.welcome.feature_level >= _PACING_LEVEL:
+            first_bytes = min(first_bytes, FIRST_WINDOW_BYTES)
+        self._bytes = ByteCredits(options.buffer_bytes, first_bytes)
         # Members take the nodes in different orders, so that they do not all ask the same at once.
         self.started_s = -crc32(f"{self.subscription}{options.member}".encode())
         self.connection.bind(self.subscription, sink, leave)
@@ -162,6 +169,7 @@ class Attachment:
                 reserves=options.reserves,
                 permits=self.connection.welcome.feature_level >= m.EndPermits.level,
                 windows=options.slots > 0,
+                first_bytes=first_bytes,
             )
         )
 
@@ -179,13 +187,19 @@ class Attachment:
             self._credit_queued = True
             self.connection.send_one_way(self._make_credit)
 
-    def free(self, nbytes: int) -> None:
-        """Tell the node that `nbytes` of its events have left the buffer.
+    def note_delivery(self, nbytes: int) -> None:
+        """Record that `nbytes` of the node's events have left the link, so that more may follow."""
+        window = self.connection.downlink.claim_window(
+            self.subscription, self.connection.received_s
+        )
+        self._bytes.receive(nbytes, window)
+        if self._bytes.is_due:
+            self.grant(0)
 
-        The amount goes with the next grant of credits, or at once if it reaches half of the buffer.
-        """
-        self._freed_bytes += nbytes
-        if 0 < self._buffer_bytes <= 2 * self._freed_bytes:
+    def free(self, nbytes: int) -> None:
+        """Record that `nbytes` of the node's events have left the buffer, so that more may follow."""
+        self._bytes.free(nbytes)
+        if self._bytes.is_due:
             self.grant(0)
 
     def recall(self, count: int) -> ResponseFuture:
@@ -323,9 +337,8 @@ class Attachment:
 
     def _make_credit(self) -> m.Credit:
         """Build a Credit message from everything granted and freed since the previous one."""
-        credit = m.Credit(self.subscription, self._granting, self._freed_bytes)
+        credit = m.Credit(self.subscription, self._granting, self._bytes.grant())
         self._granting = 0
-        self._freed_bytes = 0
         self._credit_queued = False
         return credit
 

@@ -172,6 +172,7 @@ class NodeSubscription:
             attachment.idle = False
             age_s = attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
             attachment.age_s = age_s
+            attachment.note_delivery(len(message.batch))
             self._resumer.receive(message, attachment)
             if (starts := attachment.starts) is not None:
                 # The attempts are two bytes each, so this counts the events.

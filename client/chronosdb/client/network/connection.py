@@ -15,11 +15,14 @@ import anyio
 from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
+from chronosdb.client.network.downlink import Downlink
 from chronosdb.client.network.frame_queue import FrameQueue
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.loan import Loan
+from chronosdb.client.network.transfers import Transfers
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
 from chronosdb.client.runtime.seams import discard_unsent_on_close
+from chronosdb.client.runtime.threads import loop_clock
 from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import Session
 from chronosdb.wire import messages as m
@@ -60,6 +63,12 @@ THAWED_S: Final = 2.0
 FLUSH_S: Final = 0.5
 #: After a loan that was unused or contended, the connection is not lent again for this long.
 LOAN_PAUSE_S: Final = 0.1
+#: A smaller request is not what makes a link slow.
+_LARGE_REQUEST_BYTES: Final = 1024
+#: The bytes that count as progress of a transfer.
+_TRANSFER_BYTES: Final = 16 * 1024
+#: Input that stays incomplete for this long shows a slow link.
+_CRAWL_S: Final = 0.5
 
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
@@ -93,6 +102,12 @@ class Connection:
         self.closed_by_client = False
         #: Called with the name of a topic whose leaders changed.
         self.on_leaders_changed: Callable[[str], None] = lambda _topic: None
+        #: The pool replaces this with the one that all of the client's connections share.
+        self.transfers = Transfers()
+        self.downlink = Downlink()
+        #: The bytes of large messages that `transfers` has not been told of.
+        self._transferred = 0
+        self._now_s = loop_clock()
         self._stream = stream
         self._session = session
         self._now_ms = now_ms
@@ -116,6 +131,8 @@ class Connection:
         #: The event loop time at which `welcome` arrived.
         self.opened_s = anyio.current_time()
         self._received_s = self._sent_s = self.opened_s
+        #: When the message that is arriving began to.
+        self._arriving_s = self.opened_s
         #: Until when the node's last sign of life lets events start; see `consuming/starts.py`.
         self.fresh_until_s = self.opened_s
         #: While set, the reader gets no data, and the writer ends the loan before it writes.
@@ -154,7 +171,7 @@ class Connection:
         reply, accepted = self._register()
         if accepted:
             try:
-                self._outgoing.push(self._encode(make_request(reply.request)))
+                self._outgoing.push(self._encode_request(reply, make_request))
             except BaseException:
                 del self._pending[reply.request]
                 raise
@@ -239,7 +256,7 @@ class Connection:
 
         If the connection is lost or has too many requests in flight, the future has already failed.
         """
-        reply = ResponseFuture(self._next_request())
+        reply = ResponseFuture(self._next_request(), self._now_s())
         if self._loss is not None:
             reply.resolve(to_failed(self._loss))
         elif len(self._pending) >= MAX_IN_FLIGHT or reply.request in self._pending:
@@ -271,10 +288,15 @@ class Connection:
             )
         return data
 
+    def _encode_request(self, reply: ResponseFuture, make_request: RequestFactory) -> bytes:
+        data = self._encode(make_request(reply.request))
+        reply.nbytes = len(data)
+        return data
+
     def _encode_late(self, reply: ResponseFuture, make_request: RequestFactory) -> bytes:
         """Build and encode a deferred request. On an error, fail its future and return no bytes."""
         try:
-            return self._encode(make_request(reply.request))
+            return self._encode_request(reply, make_request)
         except ChronosError as error:
             self._resolve(reply.request, to_failed(error))
             return b""
@@ -377,9 +399,21 @@ class Connection:
         with stream_errors("waiting for the node"):
             while True:
                 self._dispatch_received()
+                waiting_s = self._now_s()
                 data = await self._stream.receive(READ_BYTES)
-                self._received_s = anyio.current_time()
+                self._note_read(len(data), waiting_s)
                 self._session.receive_data(data)
+
+    def _note_read(self, nbytes: int, waiting_s: float) -> None:
+        """Measure the link by a read that has waited since `waiting_s`."""
+        self._received_s = now_s = self._now_s()
+        if not (is_continued := self._session.cut):
+            self._arriving_s = now_s
+        elif now_s > self._arriving_s + _CRAWL_S and now_s < waiting_s + _CRAWL_S:
+            self.transfers.crawled_s = now_s
+        if is_continued or nbytes >= _TRANSFER_BYTES:
+            self._transferred += nbytes
+            self.downlink.note_read(nbytes, now_s - waiting_s if is_continued else 0)
 
     async def _write(self) -> None:
         with stream_errors("sending"):
@@ -437,6 +471,7 @@ class Connection:
 
     def _dispatch_received(self) -> None:
         while (message := self._session.next_message()) is not None:
+            self._arriving_s = self._received_s
             self._dispatch(message)
 
     def _dispatch(self, message: m.Message) -> None:
@@ -460,7 +495,7 @@ class Connection:
             case m.LeadersChanged():
                 self.on_leaders_changed(message.topic)
             case m.Ping():
-                self.send_one_way(partial(m.Pong, message.request, self._now_ms()))
+                self._answer_ping(message)
             case m.Closing():
                 raise ConnectionLost(f"the node is closing the connection: {message.reason}")
             case m.Failed(request=request) if request == _NO_REQUEST:
@@ -468,10 +503,27 @@ class Connection:
             case m.Answer():
                 self._resolve(message.request, message)
 
+    def _answer_ping(self, ping: m.Ping) -> None:
+        # A node pings once a second while a request is arriving.
+        if any(one.nbytes >= _TRANSFER_BYTES for one in self._pending.values()):
+            self.transfers.crawled_s = self._received_s
+        self.send_one_way(partial(m.Pong, ping.request, self._now_ms()))
+
     def _resolve(self, request: int, response: m.Answer) -> None:
         reply = self._pending.pop(request, None)
         if reply is None:
             raise ProtocolError(f"the node responded to unknown request {request}")
         if reply is self._probe and self._clock and isinstance(response, m.Pong):
             self._clock.compare(response.server_ms, self._probed_ms, self.welcome.max_clock_skew_ms)
+        if reply.sent_s is not None and not (type(response) is m.Failed and response.retryable):
+            self._note_answer(reply.sent_s, reply.nbytes)
         reply.resolve(response)
+
+    def _note_answer(self, sent_s: float, request_bytes: int) -> None:
+        if 0 <= (took_s := self._received_s - sent_s) < self.downlink.round_trip_s:
+            self.downlink.round_trip_s = took_s
+        if request_bytes >= _LARGE_REQUEST_BYTES:
+            self._transferred += request_bytes
+        if self._transferred >= _TRANSFER_BYTES:
+            self._transferred = 0
+            self.transfers.note_answer(sent_s, self._received_s)

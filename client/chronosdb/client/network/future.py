@@ -20,10 +20,13 @@ class ResponseFuture:
     Invariant: resolved at most once, by the node's response or by the loss of the connection.
     """
 
-    __slots__ = ("_arrived", "_response", "_then", "request")
+    __slots__ = ("_arrived", "_response", "_then", "nbytes", "request", "sent_s")
 
-    def __init__(self, request: int) -> None:
+    def __init__(self, request: int, sent_s: float | None = None) -> None:
         self.request = request
+        #: When a connection queued the request, and its size once it is encoded.
+        self.sent_s = sent_s
+        self.nbytes = 0
         self._response: Answer | None = None
         #: Created lazily, because most responses never have a waiting task.
         self._arrived: anyio.Event | None = None

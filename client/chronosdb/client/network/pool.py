@@ -203,4 +203,5 @@ class ConnectionPool:
         if self.clustered and self.some is None:
             self.on_reconnect()
         self.clustered = self.clustered or bool(welcome.address)
+        connection.transfers = self._retry.transfers
         connection.on_leaders_changed = lambda topic: self.on_leaders_changed(topic, connection)

@@ -7,15 +7,15 @@ deduplicated by message id, and acking an event twice has no further effect.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 import anyio
 from anyio.lowlevel import current_token
 
+from chronosdb.client.network.transfers import Transfers
 from chronosdb.client.runtime.backoff import Backoff
-from chronosdb.common.advice import STALL_ADVICE
 from chronosdb.wire.errors import ChronosError, ConnectionLost, NotLeader, Timeout
 
 T = TypeVar("T")
@@ -50,6 +50,7 @@ class Retry:
     unit: Callable[[], float]
     #: The native token of the event loop that runs the client's tasks.
     loop: object = None
+    transfers: Transfers = field(default_factory=Transfers)
 
     def check_loop(self) -> None:
         """After a timeout, raise a Timeout that names the cause if the event loop is the wrong one."""
@@ -73,7 +74,7 @@ class Retry:
         """
         reported: ChronosError | None = None
         last: ChronosError | None = None
-        with anyio.move_on_after(max(0, self.timeout_s - spent_s)):
+        with self.transfers.deadline(self.timeout_s, spent_s):
             for delay_s in self.delays_s():
                 if not isinstance(reported, _UNKNOWN):
                     # Forget a rejection, because the next attempt may still take effect before the
@@ -89,7 +90,11 @@ class Retry:
                     reported = last
                 await pause(last, delay_s)
         self.check_loop()
-        cause = STALL_ADVICE if last is None else f"the attempt before had failed: {last.message}"
+        cause = (
+            self.transfers.advice()
+            if last is None
+            else f"the attempt before had failed: {last.message}"
+        )
         raise reported or self._timeout(cause)
 
     def _timeout(self, cause: str) -> Timeout:

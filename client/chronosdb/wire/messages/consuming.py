@@ -89,6 +89,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     permits: bool = False
     #: Whether the client is to be sent `Sharing`. Nodes before 0.8.0 ignore this.
     windows: bool = False
+    #: From feature level 8, unless 0: the part of `buffer_bytes` that needs no `Credit`.
+    first_bytes: Count = 0
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -104,7 +106,7 @@ class Credit(Message, frozen=True, array_like=True, tag=32):
 
     subscription: SubscriptionId
     credits: Credits
-    #: The size of the batches that have left the client's buffer.
+    #: How many more bytes of batches the node may deliver.
     nbytes: Count = 0
 
 

@@ -15,6 +15,7 @@ from chronosdb.node.partition.delivering.members import LeaseReport, Member, Nee
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
+from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
@@ -43,6 +44,8 @@ _LOOK_S: Final = 0.002
 
 #: The frame size while the node's output budget is tight: a consumer may never read the frame.
 _SMALL_FRAME_BYTES: Final = 32 * 1024
+#: The smallest frame size for a slow link.
+_PACED_BYTES_MIN: Final = 8 * 1024
 #: The slots that a worker is taken to have at first, if its library is too old to declare them.
 _ASSUMED_SLOTS: Final = 8
 #: The ranges of events that one message stops.
@@ -98,6 +101,11 @@ class Subscription(Member):
         self.credits = request.credits
         #: How many bytes may still be sent. The last frame can overdraw it.
         self._bytes = self._bytes_max = request.buffer_bytes or sys.maxsize
+        #: Whether the client grants bytes by the speed of its link.
+        self._is_paced = 0 < request.first_bytes < self._bytes_max
+        if self._is_paced:
+            self._bytes = request.first_bytes
+            self._fit_frames()
         #: How long the client may stall, and the ack timeout of its latest delivery, if any.
         self.stall_ms = request.stall_ms
         self.ack_timeout_ms = 0
@@ -334,7 +342,13 @@ class Subscription(Member):
         """Add flow-control credits, each allowing one more event, and resume deliveries."""
         self.credits = min(self.credits + more, MAX_CREDITS)
         self._bytes = min(self._bytes + nbytes, self._bytes_max)
+        if self._is_paced:
+            self._fit_frames()
         self.wake()
+
+    def _fit_frames(self) -> None:
+        """Cut the granted bytes into two frames, so that one travels while the other is answered."""
+        self.frame_bytes = min(max(self._bytes // 2, _PACED_BYTES_MIN), FRAME_BYTES)
 
     def recall(self, most: int) -> int:
         """Take back up to `most` unused flow-control credits and return the number taken."""

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.slots import Slots
+from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.sched import GroupQueue, RunSet, Stage
@@ -79,6 +80,8 @@ class Member(Protocol):
     has_unread_input: bool = False
     #: The number of events that it has been sent.
     sent: int = 0
+    #: The size at which a frame of its events is closed.
+    frame_bytes: int = FRAME_BYTES
     #: None if it may be sent as many events as it has credits, in any group.
     slots: Slots | None = None
     #: The queue and position of each event that it was sent to run alone. Some may have ended.

@@ -124,6 +124,7 @@ class Sender:
                 lease_ms=lease_ms,
                 since_ms=group.generation,
                 expiry=expiry,
+                frame_bytes=member.frame_bytes,
             )
             for delivery in frames:
                 group.send(member, self._by_clock(delivery.frame), len(delivery.due_ms))

@@ -62,15 +62,17 @@ def deliveries(
     lease_ms: int,
     since_ms: int = 0,
     expiry: ExpiryFilter,
+    frame_bytes: int = FRAME_BYTES,
 ) -> Iterable[Delivery]:
     """Lazily build delivery frames for the loaded events that pass the `expiry` filter.
 
     A few plain events, which is the usual delivery, take a fast path without numpy.
     """
     head = subscription, partition
-    if (events := _few_plain_events(loaded.slices)) is None:
+    if (events := _few_plain_events(loaded.slices, frame_bytes)) is None:
+        times_ms = sent_ms, lease_ms, since_ms
         return _deliveries(
-            loaded, grants, visible, head, (sent_ms, lease_ms, since_ms), expiry=expiry
+            loaded, grants, visible, head, times_ms, expiry=expiry, frame_bytes=frame_bytes
         )
     expiry.done = n = len(events)
     due_ms = loaded.due.due_ms[:n]
@@ -96,7 +98,9 @@ def deliveries(
     return (Delivery(frame, due_ms, n),)
 
 
-def _few_plain_events(slices: Sequence[Slice]) -> list[tuple[Stored | Page, int]] | None:
+def _few_plain_events(
+    slices: Sequence[Slice], frame_bytes: int
+) -> list[tuple[Stored | Page, int]] | None:
     """Return each event's batch and row, if they are few, need no filter and fit one frame."""
     if len(slices) > FEW:
         return None
@@ -105,7 +109,7 @@ def _few_plain_events(slices: Sequence[Slice]) -> list[tuple[Stored | Page, int]
         batch = stored.batch
         if stop - start > 1 or batch.expiry_len or batch.has_targeted:
             return None
-        if len(slices) > 1 and len(batch.blob) > FRAME_BYTES // FEW:
+        if len(slices) > 1 and len(batch.blob) > frame_bytes // FEW:
             return None
         events.append((stored, start))
     return events
@@ -119,6 +123,7 @@ def _deliveries(
     times_ms: tuple[int, int, int],
     *,
     expiry: ExpiryFilter,
+    frame_bytes: int,
 ) -> Iterator[Delivery]:
     """Build frames for any number of events. This is the general path of `deliveries`."""
     (subscription, partition) = head
@@ -129,7 +134,7 @@ def _deliveries(
         np.array([g.attempt for g in grants], dtype=np.uint16),
         [visible.count(g.start, g.stop) for g in grants],
     )
-    for pieces in _frames(expiry.pieces(loaded.slices)):
+    for pieces in _frames(expiry.pieces(loaded.slices), frame_bytes):
         builder = BatchBuilder()
         for _, piece in pieces:
             builder.add(piece.stored.batch, piece.start, piece.stop)
@@ -164,15 +169,15 @@ def _rows(pieces: Sequence[_Piece], count: int) -> slice | Int64s:
     return np.concatenate([np.arange(at, at + p.stop - p.start) for at, p in pieces])
 
 
-def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
-    """Group ranges of events into delivery frames of about FRAME_BYTES each."""
+def _frames(pieces: Iterator[_Piece], frame_bytes: int) -> Iterator[list[_Piece]]:
+    """Group ranges of events into delivery frames of about `frame_bytes` each."""
     frame: list[_Piece] = []
     nbytes = 0
     for at, whole in pieces:
-        for piece, size in _bounded(whole):
+        for piece, size in _bounded(whole, frame_bytes):
             frame.append((at + piece.start - whole.start, piece))
             nbytes += size
-            if nbytes >= FRAME_BYTES:
+            if nbytes >= frame_bytes:
                 yield frame
                 frame = []
                 nbytes = 0
@@ -180,19 +185,19 @@ def _frames(pieces: Iterator[_Piece]) -> Iterator[list[_Piece]]:
         yield frame
 
 
-def _bounded(piece: Slice) -> Iterable[tuple[Slice, int]]:
+def _bounded(piece: Slice, frame_bytes: int) -> Iterable[tuple[Slice, int]]:
     """Split a range of events into parts that fit a frame, each paired with its size in bytes."""
     stored, first, last = piece
     ends = stored.batch.body_ends
     size = ends[last] - ends[first]
-    return ((piece, size),) if size <= FRAME_BYTES else _cut(piece, ends)
+    return ((piece, size),) if size <= frame_bytes else _cut(piece, ends, frame_bytes)
 
 
-def _cut(piece: Slice, ends: Sequence[int]) -> Iterator[tuple[Slice, int]]:
+def _cut(piece: Slice, ends: Sequence[int], frame_bytes: int) -> Iterator[tuple[Slice, int]]:
     start = piece.start
     while start < piece.stop:
         stop = start + 1
-        while stop < piece.stop and ends[stop + 1] - ends[start] <= FRAME_BYTES:
+        while stop < piece.stop and ends[stop + 1] - ends[start] <= frame_bytes:
             stop += 1
         yield Slice(piece.stored, start, stop), ends[stop] - ends[start]
         start = stop
