@@ -479,6 +479,7 @@ class Client:
         max_buffered: int = 10_000,
         acks: AckLevel | None = None,
         strict: bool = False,
+        max_buffered_bytes: int | None = None,
     ) -> AsyncIterator[BufferedPublisher]:
         """Open a `BufferedPublisher`, which batches events that are sent one at a time.
 
@@ -495,11 +496,15 @@ class Client:
             strict: Raise at the end of the block for any failure that was not raised within it.
                 Otherwise, handles that you keep can be read after the block, and closing the
                 client raises if you read none of the failed ones.
+            max_buffered_bytes: The size of the unconfirmed events at which `send` waits, also in an
+                outage. By default it waits at 32 MiB, but only while the nodes take batches.
 
         Raises:
             InvalidArgument: an argument is invalid.
         """
         check_name("topic", topic)
+        if max_buffered_bytes is not None:
+            check_count("max_buffered_bytes", max_buffered_bytes, 1, 2**40)
         publish = partial(self._publish_many, topic, acks=check_acks(acks))
         find_partition = await partition_finder(self._cluster, self._topics, topic)
         publisher = BufferedPublisher(
@@ -512,6 +517,8 @@ class Client:
             max_buffered=check_count("max_buffered", max_buffered, 1, 1_000_000),
             topic=topic,
             each=in_order(self._cluster, find_partition),
+            max_buffered_bytes=max_buffered_bytes,
+            transfers=self._cluster.retry.transfers,
         )
         try:
             yield publisher

@@ -2,29 +2,37 @@
 
 Events sent within a few milliseconds share a request and a disk sync. Each batch covers one
 partition, so a failing or leaderless partition does not delay the batches of others.
+
+The partitions share a window of bytes in flight, and `send` waits while the buffer has `BUFFER_BYTES`.
+The bytes of a *stalled* partition do not count there, so that an outage does not stop the application.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from functools import partial
+from itertools import accumulate
 from typing import Final
 
 import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
+from chronosdb.client.network.transfers import Transfers
 from chronosdb.client.publishing.capacity import Capacity
 from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishEach, PublishMany, publish_each
+from chronosdb.client.publishing.pace import Pace
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.client.runtime.signal import Signal
 from chronosdb.common.arguments import as_seconds
 from chronosdb.common.json_payload import NO_JSON, payload_of
 from chronosdb.wire import Event
@@ -33,6 +41,10 @@ from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
 
 #: Concurrent batches per partition.
 _IN_FLIGHT: Final = 4
+#: The unconfirmed bytes at which `send` waits, without `max_buffered_bytes`.
+BUFFER_BYTES: Final = 32 * 1024 * 1024
+#: How often a full buffer is checked for an outage.
+_CHECK_S: Final = 0.25
 
 
 class Sent:
@@ -40,6 +52,8 @@ class Sent:
 
     def __init__(self, event: Event) -> None:
         self.event = event
+        #: The size of the payload and the headers.
+        self.nbytes = len(event.payload) + (_meta_bytes(event.meta) if event.meta else 0)
         #: Created by the first task that waits, because another thread may create the handle.
         self._done: anyio.Event | None = None
         self._outcome: Outcome | None = None
@@ -82,6 +96,12 @@ class Sent:
         return self.result().__await__()
 
 
+def _meta_bytes(meta: object) -> int:
+    """Estimate the size of headers. Invalid ones fail later, with their event."""
+    items = meta.items() if isinstance(meta, Mapping) else ()
+    return sum(len(part) for item in items for part in item if isinstance(part, (str, bytes)))
+
+
 class _Queue:
     """The buffered events of one partition that are waiting to be published.
 
@@ -91,13 +111,42 @@ class _Queue:
     def __init__(self) -> None:
         self.waiting: list[Sent] = []
         self.full = anyio.Event()
-        self.in_flight = anyio.CapacityLimiter(_IN_FLIGHT)
+        #: The batches in flight, with their events and bytes.
+        self.batches = 0
+        self.events = 0
+        self.nbytes = 0
+        #: Whether an outage has begun since the partition's last answer.
+        self.is_stalled = False
+        #: Whether its last batch has used up the timeout.
+        self.has_failed = False
+        #: Fires when another batch may be able to leave.
+        self.changed = Signal()
+
+    def take(self, max_events: int, max_bytes: float) -> tuple[list[Sent], int]:
+        """Put the next batch in flight, with at least one event, and return it with its size."""
+        sizes = list(accumulate([sent.nbytes for sent in self.waiting[:max_events]]))
+        count = max(1, bisect_right(sizes, max_bytes))
+        batch = self.waiting[:count]
+        del self.waiting[:count]
+        self.batches += 1
+        self.events += count
+        self.nbytes += sizes[count - 1]
+        return batch, sizes[count - 1]
+
+    def finish(self, outcomes: Sequence[Outcome], nbytes: int) -> None:
+        """Record the end of a batch."""
+        self.batches -= 1
+        self.events -= len(outcomes)
+        self.nbytes -= nbytes
+        self.has_failed = isinstance(outcomes[-1], ChronosError) and outcomes[-1].retryable
+        self.is_stalled = self.has_failed
+        self.changed.fire()
 
 
 class BufferedPublisher:
     """A publisher that batches events, created by `Client.publisher`. Tasks may share it.
 
-    An event counts against `max_buffered` from `send` until its result arrives.
+    An event counts against the buffer's limits from `send` until its result arrives.
     """
 
     def __init__(
@@ -112,6 +161,8 @@ class BufferedPublisher:
         max_buffered: int,
         topic: str = "",
         each: PublishEach = publish_each,
+        max_buffered_bytes: int | None = None,
+        transfers: Transfers | None = None,
     ) -> None:
         self._now_ms = seams.now_ms
         self._ids = IdGenerator(seams)
@@ -121,10 +172,15 @@ class BufferedPublisher:
         self._tasks = tasks
         self._linger = linger
         self._max_batch = max_batch
-        self._capacity = Capacity(max_buffered)
+        self._capacity = Capacity(max_buffered, max_buffered_bytes or BUFFER_BYTES)
+        self._grows_in_outage = max_buffered_bytes is None
+        self._transfers = transfers or Transfers()
+        self._pace = Pace()
+        self._batches = 0
+        self._is_watching = False
         self._queues: defaultdict[int, _Queue] = defaultdict(_Queue)
-        #: Events without a result, oldest first.
-        self._unsettled: dict[Sent, None] = {}
+        #: Events without a result, oldest first, with their queues.
+        self._unsettled: dict[Sent, _Queue] = {}
         self._failures = UnseenFailures()
         self._closed = False
 
@@ -212,12 +268,37 @@ class BufferedPublisher:
             return
         queue = self._queues[self._partition(sent.event)]
         queue.waiting.append(sent)
-        self._unsettled[sent] = None
+        self._unsettled[sent] = queue
         if len(queue.waiting) == 1:
             queue.full = anyio.Event()
             self._tasks.start_soon(self._send_soon, queue)
         if len(queue.waiting) >= self._max_batch:
             queue.full.set()
+        if queue.is_stalled and self._grows_in_outage:
+            self._capacity.exempt(sent)
+        if self._capacity.lacks_bytes:
+            self._stop_lingering()
+            if self._grows_in_outage and not self._is_watching:
+                self._is_watching = True
+                self._tasks.start_soon(self._watch_full_buffer)
+
+    def _stop_lingering(self) -> None:
+        for queue in self._queues.values():
+            queue.full.set()
+
+    async def _watch_full_buffer(self) -> None:
+        """Look for an outage, for as long as the limit on bytes is reached."""
+        while self._capacity.lacks_bytes and not self._closed:
+            if self._batches and self._pace.is_stalled(self._transfers.crawled_s):
+                self._stall()
+            await anyio.sleep(_CHECK_S)
+        self._is_watching = False
+
+    def _stall(self) -> None:
+        """Stop counting the bytes of the partitions that have unconfirmed events."""
+        for sent, queue in self._unsettled.items():
+            queue.is_stalled = True
+            self._capacity.exempt(sent)
 
     async def flush(self) -> None:
         """Send all buffered events, and wait until each has succeeded or failed.
@@ -242,8 +323,7 @@ class BufferedPublisher:
 
     async def _drain(self) -> None:
         """Send all buffered events without lingering, and wait for their outcomes."""
-        for queue in self._queues.values():
-            queue.full.set()
+        self._stop_lingering()
         await _settled(list(self._unsettled))
         await anyio.lowlevel.checkpoint()  # Let tasks that await a handle see its error first.
 
@@ -261,12 +341,9 @@ class BufferedPublisher:
         try:
             with anyio.move_on_after(self._linger):
                 await queue.full.wait()
-            async with queue.in_flight:
-                batch = queue.waiting[: self._max_batch]
-                del queue.waiting[: self._max_batch]
-                if queue.waiting:  # Schedule the remainder now to preserve order.
-                    self._tasks.start_soon(self._send_soon, queue)
-                await self._send(batch)
+            while queue.batches >= _IN_FLIGHT or queue.nbytes >= self._share(queue):
+                await queue.changed.wait()
+            await self._send(queue)
         except BaseException:
             # The client is closing, so fail all remaining events.
             self._closed = True
@@ -277,8 +354,26 @@ class BufferedPublisher:
                 self._settle(sent, client_closed())
             raise
 
-    async def _send(self, batch: list[Sent]) -> None:
+    def _share(self, queue: _Queue, most: float = 1.0) -> float:
+        """Return a partition's bytes of the window: by its events, but at least an equal part."""
+        if queue.has_failed:
+            return math.inf  # Small batches would each wait for their own timeout.
+        part = (len(queue.waiting) + queue.events) / max(1, len(self._unsettled))
+        return self._pace.window * min(most, max(part, 1 / len(self._queues)))
+
+    async def _send(self, queue: _Queue) -> None:
+        batch, nbytes = queue.take(self._max_batch, self._share(queue, 1 / _IN_FLIGHT))
+        if queue.waiting:  # Schedule the remainder now to preserve order.
+            self._tasks.start_soon(self._send_soon, queue)
+        if not self._batches:
+            self._pace.begin()
+        sent_s = anyio.current_time()
+        self._batches += 1
         outcomes = await self._publish([sent.event for sent in batch])
+        self._batches -= 1
+        queue.finish(outcomes, nbytes)
+        if not queue.has_failed:
+            self._pace.confirm(nbytes, sent_s)
         self._settle_all(batch, outcomes)
         # An error's traceback can reach this stack frame, and must not keep the handles alive.
         batch.clear()

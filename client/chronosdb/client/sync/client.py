@@ -453,6 +453,7 @@ class SyncClient(SyncWrapper[Client]):
         max_buffered: int = 10_000,
         acks: AckLevel | None = None,
         strict: bool = False,
+        max_buffered_bytes: int | None = None,
     ) -> Iterator[SyncPublisher]:
         """Open a publisher that batches single events; see `Client.publisher`."""
         publisher = self._wrapped.publisher(
@@ -462,6 +463,7 @@ class SyncClient(SyncWrapper[Client]):
             max_buffered=max_buffered,
             acks=acks,
             strict=strict,
+            max_buffered_bytes=max_buffered_bytes,
         )
         with self._bridge.enter(publisher, complete_on_close=True) as sends:
             yield SyncPublisher(self._bridge, sends)
