@@ -55,3 +55,10 @@ def test_calls_that_overlap_get_different_ids() -> None:
 
     taken += ids.take(Interrupted(1))
     assert len(set(taken)) == 3
+
+
+def test_following_ids_rise_and_carry_the_latest_time() -> None:
+    generator = IdGenerator(Seams(now_ms=iter([5, 5, 4, 6]).__next__))
+    ids = [generator.following() for _ in range(4)]
+    assert ids == sorted(set(ids))
+    assert [int(one[:12], 16) for one in ids] == [5, 5, 5, 6]

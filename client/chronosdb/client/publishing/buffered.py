@@ -234,7 +234,7 @@ class BufferedPublisher:
         event = new_event(
             payload,
             # Assign the id now, so that retrying parts of a batch cannot store an event twice.
-            message_id=self._ids.take(1)[0] if message_id is None else message_id,
+            message_id=self._ids.following() if message_id is None else message_id,
             key=key,
             meta=meta,
             at=at,

@@ -48,6 +48,18 @@ class IdGenerator:
         self._next = [first + count]
         return _texts(first, count)
 
+    def following(self) -> str:
+        """Return one new id. Unlike `take`, this draws random bits only once in a millisecond."""
+        try:
+            number = self._next.pop()
+        except IndexError:
+            number = 0
+        now_ms = self._seams.now_ms()
+        if not number or number >> 8 * _RANDOM_BYTES < now_ms:
+            number = _first(now_ms, self._seams.random_bytes)
+        self._next = [number + 1]
+        return f"{number:032x}"
+
     def token(self) -> bytes:
         """Return 16 unique bytes that identify a request across its retries."""
         return bytes.fromhex(self.take(1)[0])
