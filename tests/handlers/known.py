@@ -16,13 +16,7 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-KNOWN: tuple[Known, ...] = (
-    Known(
-        "On a narrow link, heartbeats and requests wait behind megabytes.",
-        ("slow_nodes_keep_leading", "publishes_are_served"),
-        ("narrow",),
-    ),
-)
+KNOWN: tuple[Known, ...] = ()
 
 
 def known_as(finding):
