@@ -142,7 +142,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A disk is nearly full, and a topic has unlimited retention. Run `chronos cluster status` for details."
+          summary: "A disk is nearly full. Run `chronos cluster status` for details."
       - alert: ChronosDBCertificateExpiring
         expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="certificate_expiring"}) > 0
         for: 15m
@@ -234,6 +234,13 @@ groups:
           severity: info
         annotations:
           summary: "The loss of one machine or rack would stop something. `chronos cluster status` names it."
+      - alert: ChronosDBDiskFillingDespiteRetention
+        expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_disk_filling) > 0 unless ignoring (kind) max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_problem{kind="disk_filling"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk is nearly full. `chronos cluster status` names the largest topics."
       - alert: ChronosDBTokenExpiring
         expr: max without (instance, worker, pod, node, host, hostname, zone, kubernetes_pod_name, statefulset_kubernetes_io_pod_name, apps_kubernetes_io_pod_index, controller_revision_hash) (chronosdb_token_expiring) > 0
         for: 15m

@@ -244,6 +244,7 @@ def test_the_timeline_and_a_story_show_a_paused_group(page, site):
     log_in(page, "event?topic=held&id=h")
     see(page, "No handler has started it yet. It waits until the group is resumed.")
     page.goto("#/timeline?topic=held")
+    page.get_by_role("cell", name=re.compile(r"^\d+ (B|bytes)$")).wait_for()
     page.get_by_role("link", name="g of held").click()
     see(page, "No reason was given")
 

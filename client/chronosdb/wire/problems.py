@@ -44,7 +44,7 @@ class ProblemKind(Enum):
     )
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
     LOOK_AHEAD_FULL = "warning", "15m", "A keyed or fair group has too many waiting events."
-    DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."
+    DISK_FILLING = "warning", "15m", "A disk is nearly full."
     CERTIFICATE_EXPIRING = "warning", "15m", "A node's TLS certificate expires soon."
     CERTIFICATE_NOT_RELOADED = "warning", "5m", "A node's TLS files have changed but are unusable."
     WEBHOOK_STOPPED = "warning", "0m", "A webhook is blocked, or was paused by a 410 response."

@@ -64,6 +64,12 @@ def test_a_topic_list_in_a_pipe_is_tab_separated(chronos) -> None:
     assert re.fullmatch(r"orders\t1\t20[-\d]{8}T[:.\d]{12}Z", row)
 
 
+def test_a_topic_list_has_sizes_on_request(chronos) -> None:
+    chronos("publish orders " + "x" * 5000)
+    assert 5000 < chronos("topic list --sizes --json").json[0]["log_bytes"] < 6000
+    assert chronos("topic list --sizes").lines[1].endswith("KiB")
+
+
 def test_topic_show_prints_settings(chronos) -> None:
     assert "max_attempts  5\n" in chronos("topic show orders").out
 

@@ -79,6 +79,18 @@ def test_most_pods_must_agree_that_there_is_no_majority(reports, alerts):
     assert fired_if_lasting(dict(enumerate(pages)), 5) == alerts
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("days", "alert"), [(0, "DiskFilling"), (30, "DiskFillingDespiteRetention")]
+)
+async def test_a_filling_disk_raises_one_alert(clock, days, alert):
+    settings = {"disk_reserve_bytes": 100_000, "retention_ms": days * 86_400_000}
+    async with topic_broker(clock, **HTTP, **settings) as (node, _), node.library() as db:
+        await db.publish("t", bytes(2_000_000))
+        node.leave_free(400_000)
+        assert await alerts_of(node, 16) == {alert}
+
+
 async def test_a_full_disk(clock):
     async with topic_broker(clock, **HTTP) as (node, _):
         node.disk.capacity = node.disk.used_bytes

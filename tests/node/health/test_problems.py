@@ -155,6 +155,19 @@ async def test_a_disk_fills(clock, topic, filling):
             assert list(await problems(node)) == expected
 
 
+@pytest.mark.parametrize(("free", "severity"), [(MIB // 2, "notice"), (MIB // 4, "warning")])
+async def test_a_disk_fills_despite_a_retention(clock, free, severity):
+    async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=MIB // 8) as (node, client):
+        await client.publish(event("a", None, b"x" * 2 * MIB))
+        leave_free(node, free)
+        async with node.library() as db:
+            status = await db.cluster.status()
+        [found] = [*status.problems, *status.notices]
+        assert found.kind == "disk_filling"
+        assert found.severity == severity
+        assert "largest topics here: t (2" in found.message
+
+
 @pytest.mark.long
 async def test_a_followers_disk_is_reported_by_every_node(clock):
     async with cluster(clock, disk_reserve_bytes=MIB // 8) as nodes, nodes.library() as db:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+import trio
 
 from chronosdb.wire.errors import Overloaded
 from tests.node.partition.support import (
     DAY_MS,
-    HOUR_MS,
     NODE,
     SHORT,
     carries,
@@ -15,6 +15,7 @@ from tests.node.partition.support import (
     first_offset,
     restart_and_wait,
 )
+from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import RawClient, event
 
@@ -60,7 +61,7 @@ async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(c
         await node.wait(200_000)
         assert not carries(node)
         node.disk.capacity += 1_000_000
-        await node.wait(HOUR_MS)
+        await node.wait(15_000)
         assert first_offset(node) >= 20
         assert carries(node)
 
@@ -94,3 +95,19 @@ async def test_an_event_larger_than_the_new_segment_size_blocks_deletion(clock):
         assert first_offset(node) == 0
         assert not carries(node)
         assert (await client.get("large")).state == "pending"
+
+
+@pytest.mark.long
+async def test_a_cluster_whose_disks_are_all_full_is_freed(clock):
+    settings = {"disk_reserve_bytes": 4_000_000, "segment_bytes": 10 << 20}
+    async with cluster(clock, **settings) as nodes, nodes.library() as db:
+        await nodes.topic(partitions=1)
+        for n in range(45):
+            await db.publish("t", bytes(500_000), after=0 if n % 5 else "9d", acks="all")
+        for node in nodes.running:
+            node.disk.capacity = node.disk.used_bytes + 3_900_000
+        await trio.sleep(10)
+        await db.update_topic("t", retention_ms=1000, dedup_window_ms=1000)
+        await trio.sleep(30)
+        assert (await db.cluster.status()).problems == []
+        assert await db.count_pending("t") == 9

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Final, TypeAlias
 
 import click
 
-from chronosdb.client import TopicInfo
+from chronosdb.client import ChronosError, Client, TopicInfo
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.split import split
@@ -14,6 +15,8 @@ from chronosdb.client.cli.values import format_time, parse_setting, parsed_by
 from chronosdb.common.arguments import ACKS
 from chronosdb.wire import topic_settings
 from chronosdb.wire.limits import MAX_REPLICATION
+from chronosdb.wire.messages import ReadTimeline
+from chronosdb.wire.units import format_bytes
 
 _REPLICAS: Final = click.IntRange(1, MAX_REPLICATION)
 _Settings: TypeAlias = tuple[tuple[str, int | str], ...]
@@ -114,16 +117,40 @@ topic.add_command(split)
 
 
 @topic.command("list")
+@click.option(
+    "--sizes/--no-sizes",
+    default=None,
+    help="Show the size of one replica of each topic's logs. The default for a table on a terminal.",
+)
 @pass_app
-def list_topics(app: App) -> None:
+def list_topics(app: App, sizes: bool | None) -> None:
     """List every topic."""
-    topics = app.run(lambda db: db.topics())
+    has_sizes = sys.stdout.isatty() and not app.json if sizes is None else sizes
+
+    async def read(db: Client) -> tuple[list[TopicInfo], dict[str, int | None]]:
+        return await db.topics(), await _sizes(db, is_required=bool(sizes)) if has_sizes else {}
+
+    topics, known = app.run(read)
     if app.json:
         for info in topics:
-            app.output.json(_as_json(info))
+            app.output.json(_as_json(info) | ({"log_bytes": known.get(info.name)} if sizes else {}))
         return
-    rows = [(info.name, info.partitions, format_time(info.created_ms)) for info in topics]
-    app.output.table(("topic", "partitions", "created"), rows)
+    rows = []
+    for info in topics:
+        size = "unknown" if (nbytes := known.get(info.name)) is None else format_bytes(nbytes)
+        rows.append((info.name, info.partitions, format_time(info.created_ms), *[size] * has_sizes))
+    app.output.table(("topic", "partitions", "created", *["size"] * has_sizes), rows)
+
+
+async def _sizes(db: Client, *, is_required: bool) -> dict[str, int | None]:
+    """Return the sizes of the topics whose partitions have all reported."""
+    try:
+        reply = await db._cluster.call(ReadTimeline(0, None))  # noqa: SLF001 - not public
+    except ChronosError:
+        if is_required:
+            raise
+        return {}
+    return {one.name: one.log_bytes for one in reply.timeline.topics if not one.unknown}
 
 
 @topic.command()

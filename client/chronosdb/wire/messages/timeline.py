@@ -26,6 +26,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
         lag: The fired events that each consumer group has not finished with.
         due: The pending events in each bucket, one axis after another; empty if none is pending.
         paused: The consumer groups that are paused.
+        log_bytes: The size of one replica of its logs; None if a node is too old to say.
     """
 
     name: str
@@ -37,6 +38,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
     lag: dict[str, int]
     due: list[int]
     paused: list[str] = field(default_factory=list)
+    log_bytes: int | None = None
 
 
 class Activity(Struct, frozen=True, array_like=True):

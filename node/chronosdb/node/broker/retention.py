@@ -77,6 +77,8 @@ class Retention:
 
     def _wait_ms(self, trimmer: LogTrimmer) -> int:
         """Return the time until a partition's next check. A wait for it may have ended early."""
+        if trimmer.shortage or (trimmer.passing.locked() and not trimmer.has_space()):
+            return _INTERVAL_MIN_MS  # Nothing announces free space.
         interval_ms = _interval_ms(trimmer)
         if trimmer.checked_ms is None or trimmer.passing.locked():
             return interval_ms
@@ -90,6 +92,8 @@ class Retention:
         if self._broker.is_restore_paused and trimmer.has_space():
             return False
         if trimmer.checked_ms is None or trimmer.has_grown:
+            return True
+        if trimmer.shortage and not trimmer.missing_bytes():
             return True
         return not 0 <= self._now_ms(trimmer) - trimmer.checked_ms < _interval_ms(trimmer)
 

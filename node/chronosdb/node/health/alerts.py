@@ -87,6 +87,14 @@ _SYMPTOMS: Final = (
         "The loss of one machine or rack would stop something. `chronos cluster status` names it.",
     ),
     Alert(
+        "DiskFillingDespiteRetention",
+        f"max {_ACROSS_NODES} (chronosdb_disk_filling) > 0"
+        f' unless ignoring (kind) max {_ACROSS_NODES} (chronosdb_problem{{kind="disk_filling"}}) > 0',
+        "warning",
+        "15m",
+        "A disk is nearly full. `chronos cluster status` names the largest topics.",
+    ),
+    Alert(
         "TokenExpiring",
         f"max {_ACROSS_NODES} (chronosdb_token_expiring) > 0",
         "warning",

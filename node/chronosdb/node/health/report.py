@@ -81,6 +81,7 @@ def notice_metrics(findings: Iterable[Problem]) -> list[Metric]:
         ProblemKind.SINGLE_POINT_OF_FAILURE.code: (
             "the loss of one machine or rack would stop the metadata or a partition"
         ),
+        ProblemKind.DISK_FILLING.code: "a disk is nearly full, whatever the retention",
         TOKEN_EXPIRING: "a user's token will soon expire",
         SCHEDULE_SKIPPING: "a schedule keeps skipping because its last run is unfinished",
     }

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
+from msgspec.structs import replace
+
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.controller.disk_space import full_threshold
@@ -14,6 +16,7 @@ from chronosdb.node.health.report import abbreviated
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
+from chronosdb.node.partition.trimming.prefix import Shortage
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.pacer import Pacer
@@ -45,7 +48,7 @@ class StorageCheck:
         stalls = self._stall() or await self._stalled_partitions()
         waiting = sorted({one.topic for one in self.opener.short_of_space})
         notices = map(_copies_waiting, waiting)
-        return [*stalls, *await self._disk_problems(), *notices]
+        return [*stalls, *await self._disk_problems(), *self._blocked_retention(), *notices]
 
     def _stall(self) -> list[Problem]:
         watch = self.env.disk_watch
@@ -83,6 +86,11 @@ class StorageCheck:
     async def _disk_problems(self) -> list[Problem]:
         free = self.env.disk.free_bytes(self.directory)
         reserve = self.opener.defaults.log.disk_reserve_bytes
+        sizes = Counter[str]()
+        pacer = Pacer()
+        for topic, nbytes in self.log_sizes():
+            sizes[topic] += nbytes
+            await pacer.step()
         if free <= max(
             full_threshold(reserve), reserve + self.opener.defaults.log.allocate_min_bytes
         ):
@@ -91,24 +99,32 @@ class StorageCheck:
                 f" {format_bytes(reserve)}; enlarge the volume, or set a retention, which deletes"
                 " only what every group has finished (if `df` shows room, check `df -i` and quotas)"
             )
-            return [ProblemKind.DISK_FULL.problem(message)]
-        sizes = Counter[str]()
-        pacer = Pacer()
-        for topic, nbytes in self.log_sizes():
-            sizes[topic] += nbytes
-            await pacer.step()
+            return [ProblemKind.DISK_FULL.problem(message + _largest(sizes))]
         used = sizes.total()
         left = free - reserve
         if left > reserve and used < _FILLING_SHARE * (used + left):
             return []
         unlimited = [topic for topic, _ in sizes.most_common() if self._is_unlimited(topic)]
-        if not unlimited:
-            return []
-        message = (
+        remedy = "every topic has a retention; lower one"
+        if unlimited:
+            remedy = f"retention is unlimited for {abbreviated(unlimited)}; set one"
+        problem = ProblemKind.DISK_FILLING.problem(
             f"the disk is filling: logs take {format_bytes(used)}, {format_bytes(left)} are left, and"
-            f" retention is unlimited for {abbreviated(unlimited)}; set one, or enlarge the volume"
+            f" {remedy}, or enlarge the volume{_largest(sizes)}"
         )
-        return [ProblemKind.DISK_FILLING.problem(message)]
+        # With retentions, the logs may have reached their steady size.
+        is_urgent = unlimited or (used and left <= reserve)
+        return [problem if is_urgent else replace(problem, severity=NOTICE)]
+
+    def _blocked_retention(self) -> list[Problem]:
+        """Report each topic's partition whose retention lacks the least space, if any does."""
+        least: dict[str, tuple[int, int, Shortage]] = {}
+        for partition in self.partition_manager.open_partitions():
+            trimmer = partition.trimmer
+            if trimmer.shortage and (missing := trimmer.missing_bytes()):
+                one = missing, partition.id.partition, trimmer.shortage
+                least[partition.id.topic] = min(one, least.get(partition.id.topic, one))
+        return [_retention_blocked(topic, *one) for topic, one in least.items()]
 
     def _is_unlimited(self, topic: str) -> bool:
         info = self.metadata.view.topics.get(topic)
@@ -123,6 +139,21 @@ def waiting_metric(watch: DiskWatch) -> Metric:
         "The age of the oldest write, fsync or lookup that has not returned; 0 if there is none."
     )
     return Metric("disk_write_waiting_seconds", about, [], [((), watch.waiting_s())])
+
+
+def _largest(sizes: Counter[str]) -> str:
+    named = [f"{topic} ({format_bytes(nbytes)})" for topic, nbytes in sizes.most_common(3)]
+    return f"; the largest topics here: {', '.join(named)}" if named else ""
+
+
+def _retention_blocked(topic: str, missing: int, index: int, shortage: Shortage) -> Problem:
+    message = (
+        f"retention lacks {missing:,} bytes of disk space: to delete"
+        f" {format_bytes(shortage.segment_bytes)} of partition {index} of topic {topic}, it must first"
+        f" copy {format_bytes(shortage.copy_bytes)} of events that are still needed; enlarge the"
+        " volume, delete a topic, or lower another topic's retention"
+    )
+    return Problem("retention_blocked", NOTICE, "", topic, message)
 
 
 def _copies_waiting(topic: str) -> Problem:

@@ -75,6 +75,7 @@ class TimelineReporter:
                     dead_letters=letters[name],
                     lag=reading.lag,
                     due=buckets,
+                    log_bytes=reading.log_bytes,
                 )
             )
         return f.TimelineReport(topics, totals)

@@ -93,8 +93,8 @@ class ClusterOperations(BaseSession):
         if not self._may_describe_topic("*"):  # A node's problem may name any topic in its text.
             hidden = "the details need the grant describe:*"
             problems = [p if p.topic else replace(p, message=hidden) for p in problems]
-            names_topics = ProblemKind.SINGLE_POINT_OF_FAILURE.code
-            notices = [replace(n, message=hidden) if n.kind == names_topics else n for n in notices]
+            names_topics = ProblemKind.SINGLE_POINT_OF_FAILURE.code, ProblemKind.DISK_FILLING.code
+            notices = [replace(n, message=hidden) if n.kind in names_topics else n for n in notices]
         if not self.policy.allows(self.principal, Permission(Action.ADMINISTER, ACCOUNTS)):
             hidden = "a user's token will soon expire; the details need the role admin"
             notices = [

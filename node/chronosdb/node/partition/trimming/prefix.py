@@ -47,6 +47,13 @@ class CarryBudget(NamedTuple):
 _UNLIMITED: Final = CarryBudget()
 
 
+class Shortage(NamedTuple):
+    """A deletion that waits for disk space."""
+
+    copy_bytes: int
+    segment_bytes: int
+
+
 class Prefix:
     """The oldest part of a log, scanned for events to keep before retention deletes it."""
 
@@ -71,6 +78,10 @@ class Prefix:
         self._survivors = PendingSet()
         #: Size of the largest record with events.
         self._largest = 0
+        #: How much is to be copied. Unless space may be short, the size of the prefix stands in.
+        self.copy_bytes = stop_lsn - log.start_lsn
+        #: Set if that exceeds the budget.
+        self.shortage: Shortage | None = None
         #: The CARRY records in the prefix.
         self.carries: list[DeletedCarry] = []
         #: Offsets whose CANCEL record is in the prefix.
@@ -92,7 +103,7 @@ class Prefix:
         """
         yield from self._scan_changes()
         self._done.discard_all(self._survivors)
-        may_exceed = self._stop_lsn - self._log.start_lsn > self._budget.total
+        may_exceed = 2 * self.copy_bytes > self._budget.total  # Small events grow in a copy.
         if may_exceed or self._largest > self._budget.event:
             yield from self._measure()
         yield from self._gather(self._done)
@@ -117,11 +128,11 @@ class Prefix:
                         f"an event of {load.nbytes} bytes is too large for segments of this size:"
                         " raise segment_bytes to the value it had when the event was published"
                     )
-                if total > self._budget.total:
-                    raise Overloaded(
-                        "there is no disk space to rewrite the live events of old segments"
-                    )
             yield None
+        if total > self._budget.total:
+            self.shortage = Shortage(total, self.copy_bytes)
+            raise Overloaded("there is no disk space to rewrite the live events of old segments")
+        self.copy_bytes = total
 
     def _gather(self, done: PendingSet) -> Iterator[Load | None]:
         """Yield batches of live events to rewrite, adding their offsets to the set `done`."""

@@ -16,6 +16,7 @@ follows step 4. Each pass begins by sealing the open segment if that is due (`se
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -30,7 +31,7 @@ from chronosdb.node.partition.stored.carry import BYTES_MAX, Load
 from chronosdb.node.partition.stored.keep import ENDED, Keep
 from chronosdb.node.partition.trimming import compaction, sealing
 from chronosdb.node.partition.trimming.limits import RetentionLimits
-from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
+from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix, Shortage
 from chronosdb.node.partition.trimming.rewrite import (
     CarryProposal,
     GroupsProposal,
@@ -158,6 +159,8 @@ class LogTrimmer:
         self.on_growth: Callable[[], None] = lambda: None
         #: Tells whether a group's cursor is the offset of Kafka consumers.
         self.is_kafka_group: Callable[[str], bool] = lambda _name: False
+        #: Set if the last pass had no room for its copies.
+        self.shortage: Shortage | None = None
         #: Held during a pass, to keep the log open.
         self.passing = trio.Lock()
 
@@ -200,6 +203,7 @@ class LogTrimmer:
         lags behind that.
         """
         async with self.passing:
+            self.shortage = None
             self._dated = dated
             self._stamp_ms = max(now_ms, stamp_ms)
             self._outdated = False
@@ -249,6 +253,14 @@ class LogTrimmer:
 
         if position > self._state.first_position:
             await self._write(partial(log_start, position, check))
+
+    def missing_bytes(self) -> int:
+        """Return how much more free space would end the `shortage`; 0 if there is enough."""
+        if self.shortage is None or self._stopping:
+            return 0
+        needed = self.shortage.copy_bytes
+        in_reserve = math.ceil(needed / self._share) - self._room(emergency=True)
+        return max(0, min(needed - self._room(emergency=False), in_reserve))
 
     def pinned_bytes(self, now_ms: int) -> dict[str, int]:
         """Return how many bytes of expired segments each consumer group keeps from deletion."""
@@ -398,7 +410,10 @@ class LogTrimmer:
         largest = self._record_bytes + self._record_bytes // 4
         budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
         prefix = Prefix(self._log, cut.lsn, cancelled, budget)
-        carried = await self._carry_and_keep(prefix, cut, now_ms)
+        try:
+            carried = await self._carry_and_keep(prefix, cut, now_ms)
+        finally:
+            self.shortage = prefix.shortage
         await self._rewrite_received()
         await self._rewrite_producers()
         if self._state.times.corrections:
@@ -479,7 +494,8 @@ class LogTrimmer:
         while (step := await self._heavy.run(next, steps, _END)) is not _END:
             self._check_running()
             if isinstance(step, Load):
-                if had_space and not self._committer.has_space():
+                has_filled = had_space and not self._committer.has_space()
+                if has_filled and prefix.copy_bytes - nbytes > self._spare_bytes():
                     raise Overloaded(
                         "the disk filled up while copying still-needed events out of old segments"
                     )
@@ -493,13 +509,20 @@ class LogTrimmer:
         return count, nbytes
 
     def _spare_bytes(self) -> int:
-        """Return the disk space available for copying events out of expired segments, in bytes.
+        """Return the disk space available for copying events out of expired segments, in bytes."""
+        return max(self._room(emergency=False), int(self._room(emergency=True) * self._share))
 
-        On a full disk, copying may use half of the remaining emergency reserve. The other half is
-        kept so that due events can still fire.
+    @property
+    def _share(self) -> float:
+        """The share of a full disk's reserve that copies may take. The deletion gives it back.
+
+        The rest lets due events fire meanwhile, and takes a compaction's KEEP records.
         """
-        left = self._log.spendable(emergency=True)
-        return max(self._log.spendable(emergency=False), left // 2)
+        return 1 / 2 if self.limits.compacts else 7 / 8
+
+    def _room(self, *, emergency: bool) -> int:
+        log = self._log
+        return log.spendable(emergency=emergency) + max(0, log.reserved_lsn - log.end_lsn)
 
     async def _write(self, proposal: Callable[[Outcome], Proposal]) -> None:
         """Submit a proposal and wait until it is committed."""

@@ -3,7 +3,7 @@
 import { ApiError, get } from "./api.js";
 import { barChart, sparkline, swatch } from "./charts.js";
 import { h } from "./dom.js";
-import { DAY_MS, clock, date, duration, minute, number, plural, sum } from "./format.js";
+import { DAY_MS, clock, date, duration, minute, number, plural, size, sum } from "./format.js";
 import { history } from "./history.js";
 import { newTopicButton } from "./topics.js";
 import {
@@ -210,6 +210,7 @@ function topicTable(axis, topics, params) {
       ["Highest lag", reported(highestLag), "number"],
       ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
       counts("Partitions", "partitions"),
+      ["Size", (t) => (t.unknown || t.log_bytes === null ? muted("unknown") : size(t.log_bytes)), "number"],
       ["", (t) => linkButton("Settings", "topic", { name: t.name }), "actions"],
     ]),
     pager("timeline", params, next),
