@@ -258,6 +258,32 @@ def test_a_finished_task_that_is_delivered_again_does_not_run(jobs, site, db, tm
     assert runs_in(tmp_path) == 1
 
 
+@pytest.mark.long
+def test_lean_results_store_the_arguments_twice(jobs, bare, db):
+    argument = "x" * 100_000
+    with bare.configured(lean_results=True):
+        result = jobs.echo.enqueue(argument)
+        run_next(bare, db)
+        assert finished(result).status == "SUCCESSFUL"
+    own = [one.log_bytes for one in db.stats().topics if one.name.startswith(bare.prefix)]
+    assert sum(own) // len(argument) == 3  # One is the return value.
+
+
+@pytest.mark.long
+def test_a_lean_result_has_its_arguments_through_a_crash(jobs, bare, db, tmp_path):
+    with bare.configured(lean_results=True):
+        result = jobs.hold.enqueue(str(tmp_path))
+        with bare.worker():
+            until(lambda: runs_in(tmp_path) == 1)
+            running = jobs.hold.get_result(result.id)
+            assert running.status == "RUNNING"
+            assert running.args == [str(tmp_path)]
+            assert "args" not in json.loads(db.get(f"{bare.prefix}_results", result.id).payload)
+    (tmp_path / "go").touch()
+    with bare.configured(), bare.worker():
+        assert finished(result).status == "SUCCESSFUL"
+
+
 def enqueue_unknown_task(jobs, site, db, **options):
     """Enqueue a task from the module `newer`, which the site lacks. Return its topic and id."""
     topic = f"{site.prefix}.default"

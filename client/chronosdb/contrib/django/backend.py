@@ -177,25 +177,27 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         A saved result that is finished stands. Otherwise the task's event tells whether it can
         still run, or has been abandoned.
         """
-        result = self._saved(result_id)
+        saved = self.topics.saved_result(result_id)
+        result = records.decode(saved, result_id, self.alias) if saved else None
         if result is not None and result.is_finished:
             return result
         story = self._story(result_id)
         if story is None:
             return result
         outcome = story.of(GROUP)
+        event = story.event.payload
         if outcome is not None and outcome.state == "acked":
-            return self._saved(result_id)  # It has just finished, or its result has expired.
-        result = result or records.decode(story.event.payload, result_id, self.alias)
-        if reason := why_abandoned(story):
+            return self._saved(result_id, event)  # It has just finished, or its result has expired.
+        result = result or records.decode(saved or event, result_id, self.alias, event)
+        if result is not None and (reason := why_abandoned(story)):
             if (latest := self._saved(result_id)) is not None and latest.is_finished:
                 return latest  # It has just failed.
             records.fail(result, TaskAbandoned(reason))
         return result
 
-    def _saved(self, result_id: str) -> Any:
+    def _saved(self, result_id: str, event: bytes = b"") -> Any:
         payload = self.topics.saved_result(result_id)
-        return None if payload is None else records.decode(payload, result_id, self.alias)
+        return None if payload is None else records.decode(payload, result_id, self.alias, event)
 
     def _story(self, result_id: str) -> Story | None:
         for topic in self.topics.holding(result_id, self.queues):

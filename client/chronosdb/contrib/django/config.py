@@ -47,6 +47,8 @@ class Config:
     wait_for_databases: tuple  # type: ignore[type-arg]  # `isinstance` takes no parameters.
     #: Whether a task that has failed becomes a dead letter.
     dead_letters: bool
+    #: Whether only a finished result repeats the arguments. Versions up to 0.10.0 need them in all.
+    lean_results: bool
     #: How often a task may raise, and the first and longest wait between two attempts, in seconds.
     max_attempts: int
     backoff: int | float
@@ -78,6 +80,7 @@ class Config:
             "outbox": False,
             "database": "default",
             "dead_letters": False,
+            "lean_results": False,
             "max_attempts": 1,
             "backoff": 10.0,
             "backoff_max": 3600.0,

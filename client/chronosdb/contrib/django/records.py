@@ -39,11 +39,12 @@ def ready(
     )
 
 
-def encode(result: Any, dead_ts: int | None = None) -> bytes:
+def encode(result: Any, dead_ts: int | None = None, *, is_lean: bool = False) -> bytes:
     """Encode a result. Raises ValueError if its arguments and return value are too large.
 
     `dead_ts` marks the result of a dead letter. It is the due time of the event that has failed the
-    task, so an event that is due later is a retry of the letter.
+    task, so an event that is due later is a retry of the letter. A lean record leaves the arguments
+    to the task's event.
     """
     task = result.task
     record = {
@@ -59,6 +60,8 @@ def encode(result: Any, dead_ts: int | None = None) -> bytes:
         "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
         "return_value": result.return_value if result.status == "SUCCESSFUL" else None,
     }
+    if is_lean:
+        del record["args"], record["kwargs"]
     if dead_ts is not None:
         record["dead_ts"] = dead_ts
     text = json.dumps(record, ensure_ascii=False, default=dt.datetime.isoformat)
@@ -72,9 +75,16 @@ def encode(result: Any, dead_ts: int | None = None) -> bytes:
     return payload
 
 
-def decode(payload: bytes, result_id: str, backend: str) -> Any:
-    """Decode a result, which imports its task. Raises whatever that import or a bad record does."""
+def decode(payload: bytes, result_id: str, backend: str, event: bytes = b"") -> Any:
+    """Decode a result, which imports its task. Raises whatever that import or a bad record does.
+
+    A lean record needs the payload of the task's `event`, and gives None without that.
+    """
     record = json.loads(payload)
+    if "args" not in record:
+        if not event:
+            return None
+        record = json.loads(event) | record
     task = import_string(record["task"])
     base = framework_of(task).base
     result = base.TaskResult(
@@ -98,6 +108,12 @@ def decode(payload: bytes, result_id: str, backend: str) -> Any:
     )
     update(result, _return_value=record["return_value"])
     return result
+
+
+def queue_of(payload: bytes) -> tuple[str, int]:
+    """Return the queue and the priority of a result's task."""
+    record = json.loads(payload)
+    return record["queue_name"], record["priority"]
 
 
 def dead_ts_of(payload: bytes) -> int | None:

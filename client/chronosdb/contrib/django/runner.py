@@ -118,7 +118,9 @@ class Runner:
             dead_ts = records.dead_ts_of(saved) if saved else None
             if dead_ts is not None and event.schedule_ts > dead_ts:
                 saved = None  # A dead letter that is retried starts anew.
-            result = records.decode(saved or event.payload, result_id, self._backend.alias)
+            result = records.decode(
+                saved or event.payload, result_id, self._backend.alias, event.payload
+            )
         except Exception as error:
             reason = f"cannot load the task: {type(error).__name__}: {error}"
             if isinstance(error, ImportError) and self._may_wait_for_deploy(event):
@@ -141,8 +143,13 @@ class Runner:
         records.update(
             result, status="RUNNING", started_at=result.started_at or now, last_attempted_at=now
         )
-        self._topics.save_result(result.id, records.encode(result))
+        self._topics.save_result(result.id, self._unfinished(result, event))
         return result
+
+    def _unfinished(self, result: Any, event: SyncDelivery) -> bytes:
+        """Encode an unfinished result. An occurrence's id would not lead a reader to its event."""
+        is_lean = self._backend.config.lean_results and result.id == event.message_id
+        return records.encode(result, is_lean=is_lean)
 
     def _may_wait_for_deploy(self, event: SyncDelivery) -> bool:
         """Tell whether to offer a task that cannot be imported to the other workers once more."""
@@ -247,7 +254,7 @@ class Runner:
             exc_info=error,
         )
         records.update(result, status="READY", finished_at=None)
-        self._save_patiently(result.id, records.encode(result))
+        self._save_patiently(result.id, self._unfinished(result, event))
         if event.expires_ts is not None:
             with _waiting_out_outages():
                 self._watch(result, event.message_id)
@@ -284,9 +291,11 @@ class Runner:
         message_id = str(watch.meta[_WATCHES])
         if (saved := self._topics.saved_result(result_id)) is None:
             return
-        result = records.decode(saved, result_id, self._backend.alias)
-        story = self._topics.db.story(self._topic_of(result), message_id)
-        if result.is_finished or story is None:
+        story = self._topics.db.story(self._topics.of(*records.queue_of(saved)), message_id)
+        if story is None:
+            return
+        result = records.decode(saved, result_id, self._backend.alias, story.event.payload)
+        if result is None or result.is_finished:
             return
         outcome = story.of(GROUP)
         # If the task was just acked, its result is still on its way to the results topic.
@@ -310,7 +319,8 @@ class Runner:
         If that fails, as it does after a reconnect, save the result alone. The next delivery then
         finds it and runs nothing.
         """
-        if event.is_stopping:  # A task that has not asked is still acked.
+        # A stopping task that has not asked is still acked. A transaction stores its payload twice.
+        if event.is_stopping or self._backend.config.lean_results:
             self._save_patiently(result_id, payload)
             return
         try:
