@@ -606,15 +606,15 @@ class Client:
         """Iterate over the unfired events due in [start, end), in order of due time.
 
         The listing is not a snapshot. An event rescheduled during iteration may appear twice or not
-        at all; any other event that stays pending appears once. Filtering by `key` asks every
-        partition, and each answers from its key index.
+        at all; any other event that stays pending appears once. Filtering by `key` uses the
+        key index of each partition that has the key.
 
         Raises:
             TypeError: a datetime is naive.
             NotFound: no such topic.
         """
         selection = self._pending_filter(topic, start, end, key)
-        listing = partial(list_pending, self._cluster, selection)
+        listing = partial(list_pending, self._cluster, self._topics, selection)
         async for event in self._topics.listed(topic, listing):
             yield event
 
@@ -631,7 +631,8 @@ class Client:
         Arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
-        return await self._topics.read_all(topic, partial(count_pending, self._cluster, selection))
+        count = partial(count_pending, self._cluster, self._topics, selection)
+        return await self._topics.read_all(topic, count)
 
     async def cancel(
         self,
@@ -726,7 +727,7 @@ class Client:
         period = period or CancelPeriod()
         total, _ = await bulk.cancel(
             self._cluster.call,
-            partial(walk, self._topics, topic, is_dry=bool(dry_run)),
+            partial(walk, self._topics, topic, is_dry=bool(dry_run), key=selection.key),
             selection,
             queued=queued,
             retries=retries,

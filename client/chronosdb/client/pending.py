@@ -27,32 +27,37 @@ _PAGE_BYTES_MIN: Final = 64 * 1024
 
 
 async def list_pending(
-    cluster: Cluster, selection: PendingFilter, partitions: int
+    cluster: Cluster, topics: Topics, selection: PendingFilter, partitions: int
 ) -> AsyncIterator[StoredEvent]:
     """Yield the matching unfired events, sorted by due time, then offset, then partition.
 
     Events are fetched one page per partition at a time, so the result is not a snapshot.
     """
-    cursors = [_Cursor(cluster, selection, index, partitions) for index in range(partitions)]
+    asked = await topics.holding(selection.topic, selection.key, range(partitions))
+    cursors = {index: _Cursor(cluster, selection, index, len(asked)) for index in asked}
     heap: list[tuple[int, int, int, StoredEvent]] = []
-    await each(lambda number: _push(heap, number, cursors[number]), range(partitions))
+    await each(lambda number: _push(heap, number, cursors[number]), asked)
     while heap:
         *_, number, event = heapq.heappop(heap)
         yield event
         await _push(heap, number, cursors[number])
 
 
-async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: int) -> int:
+async def count_pending(
+    cluster: Cluster, topics: Topics, selection: PendingFilter, partitions: int
+) -> int:
     """Count the matching pending events in all partitions."""
     requests = [
         m.CountPending(0, selection.topic, index, *selection.criteria)
-        for index in range(partitions)
+        for index in await topics.holding(selection.topic, selection.key, range(partitions))
     ]
     return sum(reply.count for reply in await cluster.call_each(requests))
 
 
-async def walk(topics: Topics, topic: str, step: Step, *, is_dry: bool) -> None:
-    """Call `step` for every page of each partition, several partitions at a time.
+async def walk(
+    topics: Topics, topic: str, step: Step, *, is_dry: bool, key: bytes | None = None
+) -> None:
+    """Call `step` for every page of each partition that may have `key`, several at a time.
 
     `step` returns the place at which its partition's next page begins, or None after the last page.
 
@@ -68,7 +73,7 @@ async def walk(topics: Topics, topic: str, step: Step, *, is_dry: bool) -> None:
     async def visit(partitions: range) -> None:
         if is_dry and partitions.start:
             raise Conflict(f"topic {topic!r} was split during this dry run: repeat it")
-        await each(finish, partitions)
+        await each(finish, await topics.holding(topic, key, partitions))
 
     await topics.change_all(topic, visit)
 

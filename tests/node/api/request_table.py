@@ -79,6 +79,7 @@ REQUESTS = [
         "read topic idle",
     ),
     (m.ListTopics(0), "describe session"),
+    (m.LocateKey(0, "idle", b"key", 1), "describe topic idle"),
     (m.DescribeTopic(0, "idle"), "describe topic idle"),
     (m.CreateTopic(0, "new", 1, {}), "administer topic new"),
     (m.UpdateTopic(0, "idle", {"max_pending": 1}, []), "administer topic idle"),

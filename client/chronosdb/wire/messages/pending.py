@@ -10,8 +10,23 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
-from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Key, Millis, PartitionRequest
+from chronosdb.wire.limits import (
+    MAX_MESSAGE_ID_BYTES,
+    MAX_PAGE_ROWS,
+    MAX_PARTITIONS_PER_TOPIC,
+    MAX_TIME_MS,
+    MIN_TIME_MS,
+)
+from chronosdb.wire.messages.base import (
+    Answer,
+    ChosenOf,
+    Count,
+    Key,
+    Millis,
+    Name,
+    PartitionRequest,
+    Request,
+)
 from chronosdb.wire.messages.events import RequestToken
 from chronosdb.wire.messages.replay import ReplayPlace
 
@@ -61,6 +76,23 @@ class CountPending(PartitionRequest[Counted], frozen=True, array_like=True, tag=
     start_ms: Millis
     end_ms: Millis
     key: Key | None
+
+
+class KeyLocated(Answer, frozen=True, array_like=True, tag=821):
+    """The partitions that certainly have no event with the key of `LocateKey`."""
+
+    absent: Annotated[list[Count], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)]
+
+
+class LocateKey(Request[KeyLocated], frozen=True, array_like=True, tag=820):
+    """Ask which partitions a call by key can skip, in a topic of that many `partitions`."""
+
+    level = 8
+    feature = "locating a key"
+
+    topic: Name
+    key: Key
+    partitions: ChosenOf
 
 
 class Changed(Answer, frozen=True, array_like=True, tag=29):

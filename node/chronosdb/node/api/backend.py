@@ -10,6 +10,7 @@ from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
+from chronosdb.node.api.key_places import KeyPlaces
 from chronosdb.node.api.restoring import Restorer
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.api.webhooks.admin import WebhookAdmin
@@ -65,6 +66,7 @@ class Backend:
     offsets: OffsetStore
     kafka_transactions: KafkaTransactions
     placer: Placer
+    key_places: KeyPlaces
     letters: DeadLetters
     stories: Stories
     withdrawer: Withdrawer

@@ -19,6 +19,7 @@ from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka.placing import Placer
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
+from chronosdb.node.api.key_places import KeyPlaces
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.restoring import Restorer
 from chronosdb.node.api.service import Service
@@ -500,6 +501,7 @@ class Node:
             offsets=offsets,
             kafka_transactions=KafkaTransactions(env, broker, locator, placer, offsets),
             placer=placer,
+            key_places=KeyPlaces(broker, fanout),
             letters=DeadLetters(broker, consumers, metadata),
             stories=stories,
             withdrawer=withdrawer,

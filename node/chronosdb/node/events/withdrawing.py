@@ -13,7 +13,7 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
-from chronosdb.node.events import id_history
+from chronosdb.node.events import id_history, selecting
 from chronosdb.node.events.holders import Holders
 from chronosdb.node.events.stories import Stories
 from chronosdb.node.groups.consumers import Consumers
@@ -22,7 +22,6 @@ from chronosdb.node.partition import pending
 from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
-from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.changes import Fields, Hint
@@ -222,13 +221,13 @@ class Withdrawer:
         start = id_history.first_unsettled(leader, request.after[1])
         end = min(request.after[2], leader.end_position)
         size = max(1, min(request.limit, _page_size(leader)))
-        stop = id_history.unsettled_end(leader, start, min(start + size, end))
+        stop = end
+        is_first = not request.after[1]
+        positions = await selecting.by_key(leader, wanted, start, end, size) if is_first else None
+        if positions is None:
+            positions, stop = await selecting.by_scan(leader, wanted, start, min(start + size, end))
         count = 0
-        if start < stop:
-            reader = leader.events.reader()
-            due = await leader.events.in_thread(partial(reader.fired, [(start, stop)]))
-            stop = start + due.size
-            positions = await _matching(leader, due, start, wanted)
+        if positions:
             retries = isinstance(request, m.WithdrawRetriesWhere)
             user = request.user if isinstance(request, m.WithdrawRunningWhere) else None
             plan = await self._withdraw(
@@ -250,6 +249,8 @@ class Withdrawer:
             dry_run=request.dry_run,
             cancel_id=request.cancel_id,
         )
+        if leader.events.lacks_key(wanted.key):
+            return m.WithdrawnWhere(NO_REQUEST, count, None, leader.now_ms, has_id)
         following = (True, 0, leader.end_position) if place is None else (False, *place)
         return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
 
@@ -442,14 +443,3 @@ def _checked(leader: Partition, plan: Plan) -> Plan:
 def _changed(leader: Partition, plan: Plan) -> list[RunSet]:
     """Return the positions that some group would have received. Without groups, that is all."""
     return [*plan.by_group.values(), *plan.stops.values()] if leader.groups else [plan.everywhere]
-
-
-async def _matching(leader: Partition, due: Due, start: int, wanted: pending.Range) -> RunSet:
-    """Return the positions of the wanted events among those that fired from `start` on."""
-    rows = np.flatnonzero((due.due_ms >= wanted.start_ms) & (due.due_ms < wanted.end_ms))
-    rows = rows[~leader.history().state.hidden.offsets.mask(due.offsets[rows])]
-    if wanted.key is not None:
-        rows = rows[await pending.has_key(leader, due.offsets[rows], wanted.key)]
-    positions = RunSet()
-    positions.add_many(rows + start)
-    return positions

@@ -18,7 +18,7 @@ import trio
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.partition.stored.carry import Bools
-from chronosdb.node.partition.stored.due import Due, Int64s, Mark, joined
+from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, Mark, joined
 from chronosdb.node.partition.stored.due import after as following
 from chronosdb.node.partition.stored.page import Page as EventPage
 from chronosdb.node.partition.views.due_counts import MINUTE_MS
@@ -70,6 +70,8 @@ async def page(
     Raises:
         CorruptRecord: an event is corrupt on disk.
     """
+    if partition.events.lacks_key(wanted.key):
+        return Page(NOTHING, None)
     start = wanted.start_ms, 0
     if after is not None:
         start = max(start, following(after))
@@ -91,6 +93,8 @@ async def page(
 
 async def count(partition: Partition, wanted: Range) -> int:
     """Count the pending events that match a filter."""
+    if partition.events.lacks_key(wanted.key):
+        return 0
     if wanted.key is None and wanted.is_unbounded:
         return len(partition.timers.pending)
     for _ in range(_ATTEMPTS if wanted.key is None else 0):

@@ -585,6 +585,7 @@ _NodeRequest: TypeAlias = (
     | ReportRemoval  # Needs feature level 2.
     | FindSources  # Needs feature level 3.
     | FindEvents
+    | m.LocateKey
     | FindRepeats  # Needs feature level 6.
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
@@ -610,6 +611,7 @@ _NodeResponse: TypeAlias = (
     | Removal
     | SourcesFound
     | EventsFound
+    | m.KeyLocated
     | RepeatsFound
     | NodeReading
     | StatelessResponse

@@ -28,7 +28,9 @@ _PAGE_BYTES: Final = 4 * 1024 * 1024
 
 @requests.declare("list_pending", m.ListPending, Action.READ, SCAN)
 async def _list(_: Backend, leader: Partition, request: m.ListPending) -> m.PendingPage:
-    return await _read_page(leader, await _select(leader, request), request.page_bytes)
+    return await _read_page(
+        leader, await _select(leader, request, request.page_bytes), request.page_bytes
+    )
 
 
 @requests.declare("count_pending", m.CountPending, Action.READ, SCAN)
@@ -75,7 +77,7 @@ async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancel
 @requests.declare("reschedule_where", RescheduleWhere, Action.CHANGE, SCAN, audited=True)
 async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -> RescheduledWhere:
     """Move a page's events, skipping those whose expiry or topic does not allow the new time."""
-    page = await _read_page(leader, await _select(leader, request), 0)
+    page = await _read_page(leader, await _select(leader, request, 0), 0)
     replies = []
     for message_id in EventBatch(page.batch).ids() if page.batch else ():
         replies.append(reply := Future[Change | ChronosError]())
@@ -88,14 +90,23 @@ async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -
     return RescheduledWhere(outcomes.count("rescheduled"), len(errors), page.next)
 
 
-async def _select(leader: Partition, request: m.ListPending | RescheduleWhere) -> Page:
+async def _select(
+    leader: Partition, request: m.ListPending | RescheduleWhere, page_bytes: int
+) -> Page:
     wanted = pending.Range(request.start_ms, request.end_ms, request.key)
-    return await pending.page(leader, wanted, request.after, request.limit)
+    limit = request.limit
+    if request.key is not None:  # Comparing keys reads the events, so take only those that fit.
+        limit = min(limit, 1 + _page_size(page_bytes) // leader.events.event_bytes)
+    return await pending.page(leader, wanted, request.after, limit)
+
+
+def _page_size(requested: int) -> int:
+    return min(requested or _PAGE_BYTES, _PAGE_BYTES)
 
 
 async def _read_page(partition: Partition, page: Page, page_bytes: int) -> m.PendingPage:
     """Build one page of a pending-event listing. Events beyond `page_bytes` go on the next page."""
-    nbytes = min(page_bytes or _PAGE_BYTES, _PAGE_BYTES)
+    nbytes = _page_size(page_bytes)
     builder = BatchBuilder()
     published: list[bytes] = []
     is_full = False

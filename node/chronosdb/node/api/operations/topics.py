@@ -6,12 +6,14 @@ from functools import partial
 
 from chronosdb.node.api.access import (
     Action,
+    Kind,
 )
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import (
     on_named_topic,
     on_session,
+    on_topic,
 )
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.raft import TopicInfo
@@ -44,6 +46,15 @@ class TopicOperations(BaseSession):
     async def count_partitions(self, name: str) -> int:
         """Return a topic's partition count, which is all that routing needs of its description."""
         return (await self._broker.lookup(partial(self._broker.topic, name))).partitions
+
+    @operation(Action.DESCRIBE, on_topic, m.LocateKey)
+    async def locate_key(self, topic: str, key: bytes, partitions: int) -> list[int]:
+        """Return partitions that lack a key; none to a principal that may not search by key."""
+        if not any(self._may(one, Kind.TOPIC, topic) for one in (Action.READ, Action.CHANGE)):
+            return []
+        return await self._backend.key_places.absent(
+            m.LocateKey(NO_REQUEST, topic, key, partitions)
+        )
 
     @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic)
     async def create_topic(

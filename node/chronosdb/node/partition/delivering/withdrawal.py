@@ -41,6 +41,8 @@ _RUNS_PER_RECORD: Final = 4096
 _PART_BYTES: Final = 20
 _GIVEN_UP: Final = {SettleReason.WITHDRAWN, SettleReason.STOPPED, STOP_REQUEST}
 _WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReason.WITHDRAWN}
+#: Examining this many positions costs about as much as a separate lookup.
+_GAP_MAX: Final = 256
 
 
 @dataclass(slots=True)
@@ -137,19 +139,19 @@ class Withdrawals:
     ) -> Plan:
         """Work out from which groups `positions` can be withdrawn. Nothing is changed.
 
-        The whole range between the first and the last is examined, so they should lie close
-        together. The `exempt` groups count as having started the events.
+        The `exempt` groups count as having started the events.
 
         Raises:
             Overloaded: a consumer may hold one of the events under a lease that was lost.
         """
-        edges = positions.edges().tolist()
+        spans = _spans(positions)
         outcomes = self._state.outcomes
-        marks = outcomes.marks(edges[0], edges[-1])
+        marks = [mark for span in spans for mark in outcomes.marks(*span)]
         plan = Plan(RunSet() if exempt else positions.copy())
         own = by_group(marks)
         for name in sorted(self._state.groups.keys() - exempt):
-            fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
+            untouched = [run for span in spans for run in self.untouched(name, *span)]
+            fresh = _common(positions, untouched)
             self._check_leases(name, fresh, ack_timeout_ms(name))
             plan.add(name, SettleReason.WITHDRAWN, fresh)
             unstarted = RunSet([*fresh, *_unstarted(own.get(name, ()))])
@@ -303,6 +305,15 @@ def _unstarted(own: Collection[Mark]) -> RunSet:
         if mark.is_failure:
             runs.remove(mark.start, mark.stop)
     return runs
+
+
+def _spans(positions: RunSet) -> list[Run]:
+    """Cover positions with a few ranges, which leave out the long gaps."""
+    spans: list[Run] = []
+    for start, stop in positions:
+        is_near = spans and start - spans[-1][1] <= _GAP_MAX
+        spans.append((spans.pop()[0] if is_near else start, stop))
+    return spans
 
 
 def _common(positions: RunSet, runs: Iterable[Run]) -> RunSet:

@@ -89,8 +89,9 @@ class Fetcher:
         return self._state.hidden.visible
 
     def close(self) -> None:
-        """Stop caching log records, because this node no longer leads the partition."""
+        """Stop caching log records and keys, because this node no longer leads the partition."""
         self._closed = True
+        self._state.keys.drop_filter()
 
     def reader(self, *, skip_lost: bool = False) -> EventReader:
         """Return a new blocking reader of the log's records."""
@@ -232,7 +233,17 @@ class Fetcher:
         The result has at most `FOUND_MAX` offsets, in order, with the due times that the events were
         published with. It includes deleted events, and now and then one with another key.
         """
-        return await find_key(self._state, self.in_thread, key, first_offset)
+        keys = self._state.keys
+        found = await find_key(self._state, self.in_thread, key, first_offset)
+        is_vain = found is not None and not found.size
+        if is_vain and keys.filter is None and not (self._closed or self._is_bulk):
+            keys.wants_filter = True
+            self._state.index.on_change()
+        return found
+
+    def lacks_key(self, key: bytes | None) -> bool:
+        """Tell whether it is known without a read that no event has `key`. None matches all."""
+        return key is not None and self._state.keys.lacks(key)
 
     def old_offsets(self, ids: Sequence[bytes]) -> list[list[int]]:
         """Return each id's unfinished events from before the dedup window, the latest first.

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import trio
 
-from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.due import NOTHING, Due
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.heavy_work import STEP_BYTES
@@ -41,6 +41,8 @@ async def find_key(
 ) -> Due | None:
     """Search the key index; see `Fetcher.with_key`."""
     keys = state.keys
+    if keys.lacks(key):
+        return NOTHING
     goal_lsn = state.keys.keyed_lsn
     if keys.backlog_bytes > _BACKLOG_BYTES_MAX:
         state.index.missed = True
@@ -56,7 +58,7 @@ async def find_key(
 
 
 class KeyIndexer:
-    """The indexer's chore that moves keys from the log into the store."""
+    """The indexer's chore that moves keys from the log into the store, and builds their filter."""
 
     def __init__(self, env: Environment, state: PartitionState, name: str) -> None:
         self._env = env
@@ -67,15 +69,51 @@ class KeyIndexer:
 
     def due_s(self) -> float:
         """Return when `run` has work, on trio's clock."""
+        return self._retry_s if self._has_run_to_store() or self._keys.wants_filter else inf
+
+    def _has_run_to_store(self) -> bool:
         least = min(_BACKLOG_BYTES_MIN, self._index.file_bytes)
-        return self._retry_s if self._keys.backlog_bytes >= least or self._keys.has_garbage else inf
+        return self._keys.backlog_bytes >= least or self._keys.has_garbage
 
     async def run(self, building: trio.Lock) -> None:
         """Index the keys that the log holds now."""
         goal_lsn = self._keys.keyed_lsn
-        while await self._try_run(building) and self._keys.saved_lsn < goal_lsn:
-            pass
+        if self._has_run_to_store():
+            while await self._try_run(building) and self._keys.saved_lsn < goal_lsn:
+                pass
+        if self._keys.wants_filter:
+            try:
+                await self._build_filter()
+            except WalError as error:
+                logger.warning(
+                    "partition %s: cannot filter keys, will retry: %s", self._name, error
+                )
+                self._keys.drop_filter()
+                self._retry_s = trio.current_time() + _RETRY_S
         self._index.log.release_files()
+
+    async def _build_filter(self) -> None:
+        """Fill a new filter. No entry moves to the store meanwhile, because only `run` does that."""
+        keys = self._keys
+        heavy = self._env.heavy
+        if keys.backlog_bytes > _BACKLOG_BYTES_MAX:
+            keys.drop_filter()
+            return
+        built = keys.begin_filter()
+        goal_lsn = keys.keyed_lsn
+        while keys.read_lsn < min(goal_lsn, keys.keyed_lsn):
+            async with heavy.chore(), keys.lock:
+                with suppress(OutOfRange):
+                    keys.add(await self._env.threads.run(keys.read, _STEP_BYTES))
+        for hashes in keys.unsaved_hashes():
+            async with heavy.chore():
+                built.add(hashes)
+        after: bytes | None = b""
+        while after is not None and keys.filter is built:
+            hashes, after = await heavy.run_chore(keys.stored_hashes, after)
+            built.add(hashes)
+        built.is_complete = True
+        keys.wants_filter = False
 
     async def _try_run(self, building: trio.Lock) -> bool:
         """Store one run of the index. Return False if that failed, and must be retried later."""

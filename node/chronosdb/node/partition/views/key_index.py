@@ -7,6 +7,9 @@ bucket side by side. A search therefore costs one seek per generation, the store
 inside the newest one, and retention deletes whole generations.
 
 An entry is only a hint. Its event may be deleted, or have another key with the same hash.
+
+A leader that was searched in vain also keeps a filter of its hashes in memory. That gets new keys as
+they are applied.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views import checkpoint_chain
+from chronosdb.node.partition.views.key_filter import KeyFilter
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log
 from chronosdb.wire import EventBatch
@@ -38,6 +42,9 @@ Entries = NDArray[Any]
 
 _BUCKET_SHIFT: Final = 32 - 12
 _GENERATION_ENTRIES: Final = 2 * 1024 * 1024
+#: What one step reads for the filter, at most.
+_STEP_ROWS: Final = 1024
+_STEP_BYTES: Final = 512 * 1024
 
 _CATALOG: Final = b"catalog"
 _PROGRESS: Final = b"progress"
@@ -98,6 +105,38 @@ class KeyIndex(View):
         self._unsaved: list[Entries] = []
         #: The end of the last applied record that may hold a key.
         self.keyed_lsn = 0
+        self.drop_filter()
+
+    def drop_filter(self) -> None:
+        """Do without a filter. A follower must, because it applies records in threads."""
+        self.filter: KeyFilter | None = None
+        self.wants_filter = False
+
+    def begin_filter(self) -> KeyFilter:
+        """Replace the filter by one that gets the keys applied from now on."""
+        stored = sum(generation.entries for generation in self._catalog.generations)
+        self.filter = KeyFilter(stored + self.unsaved)
+        return self.filter
+
+    def lacks(self, key: bytes) -> bool:
+        """Tell whether the filter shows that no applied record holds a key."""
+        return self.filter is not None and self.filter.lacks(xxh32_intdigest(key))
+
+    def unsaved_hashes(self) -> Iterator[NDArray[np.uint32]]:
+        """Return the hashes of the entries that are only in memory now, in steps."""
+        step = _STEP_BYTES // _ENTRY.itemsize
+        parts = [entries["hash"] for entries in self._unsaved]
+        return (part[at : at + step] for part in parts for at in range(0, len(part), step))
+
+    def stored_hashes(self, after: bytes) -> tuple[NDArray[np.uint32], bytes | None]:
+        """Read the hashes of the rows after one, and where to continue. Does blocking I/O."""
+        found = bytearray()
+        rows = self._store.scan(max(_ROWS, after + b"\0"), _ROWS + b"\xff")
+        for count, (row, raw) in enumerate(rows, 1):
+            found += raw
+            if count == _STEP_ROWS or len(found) >= _STEP_BYTES:
+                return np.frombuffer(found, _ENTRY)["hash"], row
+        return np.frombuffer(found, _ENTRY)["hash"], None
 
     @property
     def backlog_bytes(self) -> int:
@@ -117,11 +156,15 @@ class KeyIndex(View):
             for generation in self._catalog.generations[:1]
         )
 
-    def note(self, start_lsn: int, stop_lsn: int) -> None:
+    def note(self, start_lsn: int, stop_lsn: int, batch: EventBatch) -> None:
         """Note that the record between these LSNs, which is being applied, holds keys."""
         if self.keyed_lsn <= self.saved_lsn < start_lsn:
             self.saved_lsn = self.read_lsn = start_lsn
         self.keyed_lsn = stop_lsn
+        if self.filter is not None:
+            self.filter.add(list(map(xxh32_intdigest, set(batch.keys()))))
+            if self.filter.room < 0 and self.filter.is_complete:
+                self.drop_filter()  # The next search asks for a larger one.
 
     def load(self, lsn: int) -> None:
         """Continue from the checkpoint at `lsn`. Start over if the rows are doubtful."""

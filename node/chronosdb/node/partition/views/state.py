@@ -362,7 +362,7 @@ class PartitionState:
         """
         self.carried.add(carry)
         if any(carry.batch.key_len):
-            self.keys.note(carry.start, carry.stop)
+            self.keys.note(carry.start, carry.stop, carry.batch)
         if carry.batch.has_targeted and (rows := flagged(carry.batch)):
             self.erasures.add(carry.offsets[rows])
         if not carry.pending.all():
@@ -594,7 +594,7 @@ class PartitionState:
         assert isinstance(value, Stored)
         self.dedup.add(value.ids() if ids is None else ids)
         if any(value.batch.key_len):
-            self.keys.note(self.applied_lsn, record.next_lsn)
+            self.keys.note(self.applied_lsn, record.next_lsn, value.batch)
             # Its ERASE record may be missing, as in a backup that ends before it.
             if value.batch.has_targeted and (rows := flagged(value.batch)):
                 self.erasures.add(value.start + np.array(rows))
