@@ -7,11 +7,12 @@ from random import Random
 import pytest
 import trio
 
+from chronosdb.client import Overloaded
 from chronosdb.node.backup.errors import BackupError
 from chronosdb.node.backup.recover import Condition, plan_recovery, recover
 from chronosdb.node.configuration.config import Address, ConfigError
 from chronosdb.node.datadir.markers import RECOVERING
-from chronosdb.node.partition.views import dedup_memory
+from chronosdb.node.partition.views import dedup_memory, rebuild
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import LATEST_LEVEL
@@ -29,6 +30,7 @@ from tests.node.backup.support import (
 )
 from tests.support.in_cluster import Node, cluster
 from tests.support.partition_log import empty_journal
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("segment_kind")
 
@@ -237,3 +239,24 @@ async def test_a_backup_keeps_the_controls_of_groups(autojump_clock):
         await vault.create(db)
     async with vault.restored() as new:
         assert [(g.mode, g.controls) for g in await new.groups("t")] == [("fair", controls)]
+
+
+@pytest.mark.long
+async def test_a_rebuild_shows_its_progress_and_delays_in_sync(autojump_clock, caplog, monkeypatch):
+    async with source(autojump_clock, 1) as (_, db, vault):
+        for number in range(4):
+            await publish(db, f"far{number}", 100, size=3000)
+        await vault.create(db)
+    monkeypatch.setattr(rebuild, "_LOGGED_BYTES", 1)
+    caplog.set_level("INFO", rebuild.logger.name)
+    async with new_cluster("a") as nodes:
+        vault.restore(node := nodes["a"])
+        with node.threads.held("_read_batch"):
+            await nodes.start()
+            async with nodes.library() as db:
+                with pytest.raises(Overloaded, match="rebuilding its views, 0% done"):
+                    await db.count_pending("t")
+                assert "rebuilding" in {one.kind for one in (await db.cluster.status()).notices}
+            assert not node.node._health.in_sync()
+        await until(node.node._health.in_sync, 10)
+    assert "partition t/0: rebuilding its views" in caplog.text

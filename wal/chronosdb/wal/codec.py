@@ -10,7 +10,7 @@ from chronosdb.wal.errors import CorruptRecord
 from chronosdb.wal.record import HEADER_BYTES, Point, Record
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Generator, Iterable
 
     from chronosdb.wal.record import Draft
 
@@ -20,6 +20,9 @@ BODY_BYTES_MAX = 1 << 28
 # The header without the leading CRC, which covers these fields and the body.
 _FIELDS = struct.Struct("<IQQQQqIIIHH")
 _CRC = struct.Struct("<I")
+_HEADER = struct.Struct(_CRC.format + _FIELDS.format[1:])
+#: Up to this size, one more copy of a record costs less than a call.
+_SMALL_BYTES = 4096
 assert _CRC.size + _FIELDS.size == HEADER_BYTES
 
 
@@ -134,3 +137,26 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
         raise CorruptRecord(lsn, "invalid header fields; a newer version may have written them")
     view = memoryview(body)
     return Record(lsn, synced_lsn, kind, epoch, ts_ms, offset, offsets, position, positions, view)
+
+
+def decode_small(data: bytes, at: int, lsn: int) -> Generator[Record, None, int]:
+    """Yield the small, valid records from `data[at]` on, and return the LSN after them.
+
+    This takes half the time of `body_bytes` and `decode`, which must judge the next record.
+    """
+    size = len(data)
+    unpack = _HEADER.unpack_from
+    while at + HEADER_BYTES <= size:
+        crc, length, own, synced, offset, position, ts_ms, epoch, offsets, fired, kind, zero = (
+            unpack(data, at)
+        )
+        end = at + length
+        if not HEADER_BYTES <= length <= _SMALL_BYTES or end > size or own != lsn:
+            break
+        if not kind or zero or synced > lsn or crc32c_of(data[at + 4 : end]) != crc:
+            break
+        body = memoryview(data[at + HEADER_BYTES : end])
+        yield Record(lsn, synced, kind, epoch, ts_ms, offset, offsets, position, fired, body)
+        lsn += length
+        at = end
+    return lsn

@@ -10,14 +10,14 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from chronosdb.wal.codec import body_bytes, decode
+from chronosdb.wal.codec import body_bytes, decode, decode_small
 from chronosdb.wal.errors import CorruptRecord, UnreadableRecord
 from chronosdb.wal.record import HEADER_BYTES, Record
 from chronosdb.wal.sectors import read_or_zeros
 from chronosdb.wal.segment import file_position
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Generator, Iterator
 
     # (byte count, file position) -> bytes; short only at the end of the file
     Pread = Callable[[int, int], bytes]
@@ -57,6 +57,10 @@ class _Window:
     def forget(self) -> None:
         """Empty the buffer."""
         self._data = b""
+
+    def small_records(self, lsn: int) -> Generator[Record, None, int]:
+        """Do as `decode_small` in the buffer, which must not begin after `lsn`."""
+        return decode_small(self._data, lsn - self._origin, lsn)
 
     def take(self, lsn: int, n: int) -> bytes:
         """Return `n` bytes at `lsn`; fewer only at the end of the file or of the read range."""
@@ -103,7 +107,7 @@ class SegmentReader:
         while lsn < stop:
             record = _record_at(window, lsn, stop)
             yield record
-            lsn = record.next_lsn
+            lsn = yield from window.small_records(record.next_lsn)
 
     def walk(self, lsn: int, stop: int, chunk: int) -> Iterator[Record | Gap]:
         """Yield the valid records from `lsn` to `stop`, and the gaps between them.

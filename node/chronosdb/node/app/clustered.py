@@ -36,7 +36,12 @@ from chronosdb.node.groups.lease_notices import notify_while_without_lease
 from chronosdb.node.groups.owners import ClusterOwners
 from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import LocalStatus, Overview
-from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unserved_partitions
+from chronosdb.node.health.replicas import (
+    corrupt_replicas,
+    rebuilding_replicas,
+    replica_sizes,
+    unserved_partitions,
+)
 from chronosdb.node.health.sick_nodes import sick_nodes
 from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.integrity.journal import JournalKeeper
@@ -229,6 +234,7 @@ class ClusterMode:
         )
         overview.add_check(self._storage)
         overview.add_check(partial(corrupt_replicas, self.replica_manager))
+        overview.add_check(partial(rebuilding_replicas, self.replica_manager))
         overview.add_check(self._quarantine.problems)
         overview.add_check(partial(sick_nodes, self.controller))
         return Administration(
@@ -286,6 +292,9 @@ class ClusterMode:
 
     def is_cut_off(self) -> bool:
         return self.heartbeats.is_cut_off
+
+    def is_rebuilding(self) -> bool:
+        return any(self.replica_manager.rebuilding())
 
     def may_lead(self) -> bool:
         return self.heartbeats.held

@@ -83,6 +83,10 @@ class NodeMode(Protocol):
         """Return whether this node has lost touch with the majority, whose clients it would mislead."""
         ...
 
+    def is_rebuilding(self) -> bool:
+        """Return whether a replica of this serving node is still rebuilding its views."""
+        ...
+
     def may_lead(self) -> bool:
         """Return whether this node may currently lead partitions.
 

@@ -366,7 +366,9 @@ class Node:
         consumers.grace_rules.serving_ms = self._env.clock.monotonic_ms()
         self._health.disk_fault = disk_fault
         self._health.has_lease = mode.may_lead
-        self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
+        self._health.in_sync = lambda: (
+            mode.metadata.view.is_in_sync(identity.node_id) and not mode.is_rebuilding()
+        )
         self._serving = self._health.ready = True
 
     async def _run_history(self, mode: NodeMode, backend: Backend) -> None:

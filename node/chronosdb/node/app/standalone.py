@@ -94,6 +94,9 @@ class StandaloneMode:
     def is_cut_off(self) -> bool:
         return False
 
+    def is_rebuilding(self) -> bool:
+        return False
+
     def may_lead(self) -> bool:
         return True
 

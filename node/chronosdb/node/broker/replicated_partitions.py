@@ -157,6 +157,8 @@ class ReplicatedPartitions(PartitionManager):
             why = f"node {self._node_id} has no lease from a majority of the cluster"
         elif leader == self._node_id:
             why = f"node {leader} was elected, and is not serving it yet"
+            if (percent := self._replica_manager.rebuilt_percent(info.id, index)) is not None:
+                why += f": it is rebuilding its views, {percent}% done"
         else:
             why = f"it waits for its in-sync replicas on {', '.join(info.isrs[index])}"
         message = f"{where} has no leader now: {why}; {SEE_STATUS}"

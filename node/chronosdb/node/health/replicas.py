@@ -9,7 +9,7 @@ from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
-from chronosdb.wire.problems import ProblemKind
+from chronosdb.wire.problems import NOTICE, ProblemKind
 
 
 async def unserved_partitions(
@@ -42,6 +42,18 @@ async def corrupt_replicas(replica_manager: ReplicaManager) -> list[Problem]:
             )
             found.append(ProblemKind.CORRUPT_LOG.problem(message, topic=identity.topic))
         await pacer.step()
+    return found
+
+
+async def rebuilding_replicas(replica_manager: ReplicaManager) -> list[Problem]:
+    """Report the progress of the replicas that are rebuilding their views."""
+    found = []
+    for identity, percent in replica_manager.rebuilding():
+        message = (
+            f"the replica of {identity.topic}/{identity.partition} is rebuilding its views,"
+            f" {percent}% done; it can serve only after that"
+        )
+        found.append(Problem("rebuilding", NOTICE, "", identity.topic, message))
     return found
 
 

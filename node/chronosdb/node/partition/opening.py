@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from chronosdb.node.partition.ancestry import Ancestry
@@ -134,19 +136,17 @@ class OpenPartition:
         )
         try:
             end_lsn = log.end_lsn if committed_lsn is None else min(committed_lsn, log.end_lsn)
-            if (replayed := state.recover(end_lsn)) and state.is_rebuilt:
+            name = f"{identity.topic}/{identity.partition}"
+            if (replayed := state.recover(end_lsn, name=name)) and state.is_rebuilt:
                 logger.info(
-                    "partition %s/%d: rebuilt its state from all %d records of the log",
-                    identity.topic,
-                    identity.partition,
-                    replayed,
+                    "partition %s: rebuilt its state from all %d records of the log", name, replayed
                 )
             epochs = EpochHistory(state.epochs.epoch_starts)
             for start in epochs.epoch_starts[-_FINGERPRINTS:]:
                 with suppress(CorruptRecord, OutOfRange):
                     epochs.fingerprints[start.epoch] = fingerprint(log.read(start.lsn))
-            for record in log.scan(state.applied_lsn):
-                epochs.note_record(record)
+            for _, of_epoch in groupby(log.scan(state.applied_lsn), attrgetter("epoch")):
+                epochs.note_record(next(of_epoch))
         except CorruptRecord:
             log.close()
             raise

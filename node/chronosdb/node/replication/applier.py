@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from itertools import islice
 from typing import Final
 
 import trio
 
 from chronosdb.node.partition.opening import OpenReplica
+from chronosdb.node.partition.views.bulk_apply import steps
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import Log, Record
@@ -20,6 +22,8 @@ from chronosdb.wal import Log, Record
 #: Limits of one batch, after which the task yields.
 _STEP_RECORDS: Final = 32
 _STEP_BYTES: Final = 256 * 1024
+#: Records from the disk are applied in bulk, so a batch may have more.
+_READ_RECORDS: Final = 1024
 #: Size of the cache of records that are written but not yet applied.
 _KEPT_BYTES: Final = 8 * 1024 * 1024
 
@@ -61,8 +65,7 @@ class Applier:
         while state.applied_lsn < lsn:
             if not self.apply_cached(lsn):
                 read = await self._threads.run(_read_batch, self._log, state.applied_lsn, lsn)
-                for record in read:
-                    state.apply(record)
+                state.apply_all(read)
                 state.timers.place()
                 if self._checkpointer is not None and state.applied_lsn < lsn:
                     await self._checkpointer.save_if_full()
@@ -85,11 +88,4 @@ class Applier:
 
 def _read_batch(log: Log, start_lsn: int, stop_lsn: int) -> list[Record]:
     """Read the next batch of records in `[start_lsn, stop_lsn)`. Does blocking I/O."""
-    records: list[Record] = []
-    nbytes = 0
-    for record in log.scan(start_lsn, stop_lsn):
-        records.append(record)
-        nbytes += record.nbytes
-        if len(records) >= _STEP_RECORDS or nbytes >= _STEP_BYTES:
-            break
-    return records
+    return next(steps(islice(log.scan(start_lsn, stop_lsn), _READ_RECORDS), _STEP_BYTES))

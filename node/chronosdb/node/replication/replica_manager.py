@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -267,6 +267,18 @@ class ReplicaManager:
         lag = {} if leader is None else leader.lag()
         log_bytes = 0 if log is None else log.stored_bytes
         return ReplicaStatus(role, replica.floor, replica.high_watermark, end_lsn, lag, log_bytes)
+
+    def rebuilt_percent(self, topic_id: int, index: int) -> int | None:
+        """Return the progress of a replica that is rebuilding its views, or else None."""
+        replica = self._replicas.get((topic_id, index))
+        opened = None if replica is None else replica.opened
+        return None if opened is None else opened.state.rebuilt_percent
+
+    def rebuilding(self) -> Iterator[tuple[PartitionId, int]]:
+        """Yield the replicas that are rebuilding their views, with their progress in percent."""
+        for key, replica in self._replicas.items():
+            if (percent := self.rebuilt_percent(*key)) is not None:
+                yield replica.identity, percent
 
     async def fence(self, fence: FenceRequest) -> FenceResponse:
         """Persist the requested fencing epochs, and return the replicas' log positions.

@@ -59,6 +59,11 @@ class Endings:
         if (raw := self._store.get(_UNION_KEY)) is not None:
             self._saved = PendingSet.from_bytes(raw)
 
+    @property
+    def span_end_ms(self) -> int:
+        """Records before this time may be added as one, with the last of them."""
+        return self._fresh[-1].stop_ms if self._fresh else 0
+
     def add(self, offsets: Int64s, record: Record) -> None:
         """Note the events that `record` fires or cancels."""
         if not self._fresh or self._fresh[-1].stop_ms <= record.ts_ms:

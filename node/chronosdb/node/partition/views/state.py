@@ -31,6 +31,7 @@ from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views import checkpoint_chain, erasures
+from chronosdb.node.partition.views.bulk_apply import Bulk, steps
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
@@ -42,6 +43,7 @@ from chronosdb.node.partition.views.old_events import OldEvents
 from chronosdb.node.partition.views.outbox import EffectOutbox
 from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.producers import Producers
+from chronosdb.node.partition.views.rebuild import Rebuild
 from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -67,6 +69,7 @@ _CARRY: Final = Kind.CARRY
 _FIRE: Final = Kind.FIRE
 _PUBLISH: Final = Kind.PUBLISH
 _SAVE_EVERY: Final = 16 * 1024 * 1024
+_STEP_BYTES: Final = 256 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 13
 #: The version below feature level 7, whose timers are stored by time slice.
@@ -117,6 +120,7 @@ class PartitionState:
         "_dedup_memory",
         "_log",
         "_log_id",
+        "_rebuild",
         "_store",
         "_swept_lsn",
         "_views",
@@ -162,8 +166,7 @@ class PartitionState:
         watch: DiskWatch | None = None,
         feature_level: Callable[[], int] = lambda: LATEST_LEVEL,
     ) -> None:
-        #: `Clock.retention_ms` at the last `observe_time`. The deletion of ids never assumes a
-        #: later time.
+        #: `Clock.retention_ms` at the last `observe_time`. Deleting ids assumes no later time.
         self.retention_ms = 2**63
         #: The log's start when a checkpoint last dropped the due times of deleted events.
         self._swept_lsn = 0
@@ -217,6 +220,7 @@ class PartitionState:
         self.saved_lsn = 0
         #: Whether `recover` had to begin with the first record.
         self.is_rebuilt = False
+        self._rebuild: Rebuild | None = None
         #: No ids expire until `slide_window` sets this.
         self._window_ms: int | None = None
         #: The FIRE records of lower positions are deleted, or may be at any time. It never decreases.
@@ -257,6 +261,29 @@ class PartitionState:
             self.index.grow(self.applied_lsn)
         self.applied_ms = record.ts_ms
         self._applied_offset = record.offset + record.offsets
+
+    def apply_all(self, step: Sequence[Record]) -> None:
+        """Apply the next records. For small ones, this is several times as quick as `apply`."""
+        first = 0
+        while first < len(step):
+            bulk = Bulk(self.timers, self.dedup, self.groups, self.keys)
+            alone = bulk.gather(step, first, self.epoch)
+            if alone > first:
+                bulk.apply()
+                self.applied_lsn = step[alone].lsn
+            if bulk.last_publish is not None:
+                self.index.grow(bulk.last_publish.next_lsn)
+            self.apply(step[alone])
+            first = alone + 1
+        if self._rebuild is not None:
+            self._rebuild.log(self.applied_lsn)
+
+    @property
+    def rebuilt_percent(self) -> int | None:
+        """The progress of a long rebuild of the views, or None if there is none."""
+        if self._rebuild is None:
+            return None
+        return self._rebuild.percent(self.applied_lsn, self._log.end_lsn)
 
     def _apply_body(
         self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
@@ -397,7 +424,9 @@ class PartitionState:
         """Tell whether retention has kept the event at `offset`."""
         return offset >= self._log.start_offset or self.carried.find(offset) is not None
 
-    def recover(self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY) -> int:
+    def recover(
+        self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY, *, name: str = ""
+    ) -> int:
         """Load the last checkpoint, replay the log, and return the number of records applied.
 
         If `committed_lsn` is given, the replay stops there, because uncommitted records may yet be
@@ -420,9 +449,12 @@ class PartitionState:
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn
         count = 0
         unsaved_lsn = self.applied_lsn
-        for record in self._log.scan(self.applied_lsn, max(end_lsn, self.applied_lsn)):
-            self.apply(record)
-            count += 1
+        if self.applied_lsn < self._log.end_lsn:
+            self._rebuild = Rebuild(name, self.applied_lsn, self._log.end_lsn)
+        scan = self._log.scan(self.applied_lsn, max(end_lsn, self.applied_lsn))
+        for step in steps(scan, min(save_every, _STEP_BYTES)):
+            self.apply_all(step)
+            count += len(step)
             if self.applied_lsn - unsaved_lsn >= save_every and self._log.has_space():
                 unsaved_lsn = self.applied_lsn
                 self.save()
