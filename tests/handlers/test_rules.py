@@ -490,8 +490,8 @@ def test_a_lag_counts_a_retried_dead_letter_twice_after_a_reset(steps, lag, is_b
     assert ("lags_are_exact" in broken(program, history)) == is_broken
 
 
-@pytest.mark.parametrize(("upcoming", "is_broken"), [(2, False), (3, True)])
-def test_a_rescheduled_event_is_upcoming_at_both_of_its_times(upcoming, is_broken):
+@pytest.mark.parametrize(("upcoming", "is_broken"), [(1, False), (2, True)])
+def test_a_rescheduled_event_is_upcoming_once(upcoming, is_broken):
     changes = [Change("reschedule", TIMER, 1, 1.1, "rescheduled")]
     counts = reading("statistics", (1, upcoming))
     program, history = case([], unstarted=[TIMER], changes=changes, **counts)

@@ -181,10 +181,16 @@ class Wheel:
             return self.time_ms + 1
         later_ms = self._due_at(rank)
         edge_ms = first_ms + 1 if later_ms is None else max(first_ms + 1, later_ms)
+        self.evict(edge_ms)
+        return edge_ms
+
+    def evict(self, edge_ms: int) -> None:
+        """Remove the timers that are due at `edge_ms` or later, which is after the wheel's time."""
+        assert edge_ms > self.time_ms
+        self._flush()
         for level in self._levels:
             self._held -= level.drop_from(edge_ms, self._ring_start_ms(level))
         self._wakeup_ms = 0
-        return edge_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
         """Return a histogram of the due times of future timers; `edges_ms` bounds the buckets."""

@@ -111,16 +111,10 @@ def counts_are_exact(around):
                 "pending",
                 *tags,
             )
-        # Cancelled and rescheduled events still count as upcoming at their former times.
-        timers = [job for job in around.history.publishes if job.after_s and not job.is_side]
         after = ["after a split"] * overlap(around.splits, 0, reading.end_s)
-        most = len(may | {job.name for job in timers})
-        changes = around.ledger.possible_changes
-        most += sum(len(changes(job, inf, "undo")) for job in timers)
-        most += sum(len(changes(job, reading.end_s, "reschedule")) for job in timers)
-        if upcoming is not None and not len(must) <= upcoming <= most:
+        if upcoming is not None and not len(must) <= upcoming <= len(may):
             yield (
-                f"{upcoming} events are upcoming {at}, not {len(must)} to {most}",
+                f"{upcoming} events are upcoming {at}, not {len(must)} to {len(may)}",
                 "upcoming",
                 *after,
             )

@@ -150,3 +150,14 @@ async def test_deleting_a_topic_resets_its_counters(client) -> None:
     assert (await stats(client)).topics == []
     await client.create_topic("t", 1)
     assert (await topic(client)).published == 0
+
+
+@pytest.mark.parametrize(("most", "expected"), [(9, [1, 3, 4, *[0] * 57]), (3, [1, 3])])
+async def test_upcoming_counts_are_exact_or_left_out(db, monkeypatch, most, expected):
+    monkeypatch.setattr("chronosdb.node.partition.views.timers._CHECKED", 2)
+    monkeypatch.setattr("chronosdb.node.partition.views.timers._CHECKED_MAX", most)
+    for n in range(9):
+        await db.publish("t", b"", message_id=f"e{n}", after=30 + n // 3 * 60)
+    await db.cancel("t", "e0")
+    await db.reschedule("t", "e1", after=150)
+    assert (await db.stats()).topics[0].upcoming == expected

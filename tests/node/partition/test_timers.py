@@ -132,3 +132,42 @@ def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers():
     store.write(puts, deletes)
     timers.end_checkpoint()
     assert fired(timers) == list(range(loaded, 1000))
+
+
+def load(timers: Timers) -> int:
+    """Do the loader's work, and return the number of its reads."""
+    reads = 0
+    while timers.has_capacity:
+        with timers.missing() as view:
+            timers.load_portion(timers.read(view))
+        reads += 1
+    return reads
+
+
+def tie(level: int = 7) -> Timers:
+    """Save 1,000 timers of one instant, with a wheel that holds at most 64."""
+    store = MemoryKV()
+    timers = Timers(store, NOW_MS, TimerMemory(64 * 16), lambda: level)
+    timers.publish(np.full(1000, NOW_MS + 10**6), 0)
+    timers.place()
+    store.write(timers.begin_checkpoint(Cut(100)).puts)
+    timers.end_checkpoint()
+    load(timers)
+    return timers
+
+
+def test_a_tie_loads_in_parts_and_fires_in_order():
+    timers = tie()
+    assert 0 < len(timers.wheel) <= 64
+    timers.publish(np.full(5, NOW_MS + 10**6), 1000)
+    timers.place()
+    assert fired(timers) == list(range(1005))
+
+
+@pytest.mark.parametrize("level", [6, 7])
+def test_a_publish_does_not_reload_a_tie(level):
+    timers = tie(level)
+    for offset in range(1000, 1010):
+        timers.publish(np.array([NOW_MS + offset]), offset)
+        timers.place()
+        assert load(timers) == 0

@@ -201,6 +201,12 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
         self.level = FeatureLevel.V7
 
     @rule()
+    def count_the_next_timers(self) -> None:
+        edges = [self.timers.wheel.time_ms + wait for wait in (1, 3, 20, SLICE_MS, DAY_MS)]
+        for at, count in enumerate(self.timers.count_due(edges)):
+            assert count == sum(edges[at] <= ms < edges[at + 1] for ms in self.pending.values())
+
+    @rule()
     def begin_or_end_a_slow_read(self) -> None:
         if self.snapshot is None:
             view = self.listing.enter_context(self.timers.index.reading((0, 0), 2 * START_MS))

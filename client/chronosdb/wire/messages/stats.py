@@ -18,8 +18,8 @@ class TopicStats(Struct, frozen=True, array_like=True):
         lag: The number of fired events that the slowest group has not finished with.
         lateness: A histogram of how late first deliveries were. The buckets are those of
             `NodeStats.lateness_bounds_ms`, plus an overflow bucket.
-        upcoming: Events due in each of the next minutes. Cancelled and rescheduled events still
-            count at their original time.
+        upcoming: The pending events due in each of the next 60 minutes. The list ends early
+            at a minute that has too many to count.
     """
 
     name: str

@@ -54,7 +54,7 @@ class Stats:
         details = self._details
         now_ms = self._env.clock.now_ms()
         readings = await read_topics(self._broker, now_ms)
-        ahead = await _upcoming(self._broker.open_partitions(), now_ms)
+        ahead = await _upcoming(self._env, self._broker.open_partitions(), now_ms)
         free_bytes = await self._env.threads.run(self._env.disk.free_bytes, details.data_dir)
         topics = [
             _topic(reading, ahead.get(reading.topic, []))
@@ -78,14 +78,21 @@ class Stats:
         )
 
 
-async def _upcoming(partitions: Sequence[Partition], now_ms: int) -> dict[str, list[int]]:
+async def _upcoming(
+    env: Environment, partitions: Sequence[Partition], now_ms: int
+) -> dict[str, list[int]]:
     """Count each topic's events that are due in each upcoming minute."""
     edges = [now_ms + n * _MINUTE_MS for n in range(_MINUTES + 1)]
     counts: dict[str, list[int]] = {}
     for topic, members in groupby(partitions, key=lambda partition: partition.id.topic):
         rows = []
         for partition in members:
-            rows.append(partition.timers.count_due(edges))
+            row = more = partition.timers.count_due(edges)
+            while more and len(row) < _MINUTES:
+                await env.heavy.give_way()
+                more = partition.timers.count_due(edges[len(row) :])
+                row = row + more
+            rows.append(row)
             await trio.lowlevel.checkpoint()
         # A partition with many timers may report fewer minutes.
         counts[topic] = [sum(column) for column in zip(*rows, strict=False)]

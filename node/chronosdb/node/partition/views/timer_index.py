@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from math import inf
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgspec
@@ -100,15 +99,6 @@ class TimerRange:
         if due.size > wanted:
             stop = due.mark(int(wanted))
         return Portion(due.before(stop), self.start, stop)
-
-    def first_milliseconds(self, wanted: int) -> Portion:
-        """Do as `first`, but keep timers with the same due time together."""
-        due, start, (stop_ms, offset) = portion = self.first(wanted)
-        if not offset:
-            return portion
-        if due.size and due.mark(0)[0] < stop_ms:
-            return Portion(due.before((stop_ms, 0)), start, (stop_ms, 0))
-        return replace(self, stop_ms=stop_ms + 1).first(inf)
 
 
 class TimerIndex:

@@ -1,7 +1,8 @@
 """A partition's timers: the pending offsets, and the timing wheel that fires them.
 
 All timers are indexed by due time, mostly on disk (`timer_index.py`). The wheel holds as many of the
-earliest as its memory allows, up to a time called the *horizon*, and loads more as it drains.
+earliest as its memory allows, up to a place called the *horizon*, and loads more as it drains. The
+horizon is a due time and an offset, so the timers of one millisecond can load in parts.
 
 A cancelled or rescheduled timer stays in the wheel, and on disk until it is pruned. It is skipped
 when it comes due: `pending` and `rescheduled` are authoritative.
@@ -9,9 +10,10 @@ when it comes due: `pending` and `rescheduled` are authoritative.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from itertools import chain
+from itertools import accumulate, chain
 from typing import Final
 
 import msgspec
@@ -25,6 +27,7 @@ from chronosdb.node.partition.stored.due import (
     NOTHING,
     Due,
     Int64s,
+    Mark,
     joined,
 )
 from chronosdb.node.partition.stored.view import Changes, Cut, View
@@ -39,6 +42,9 @@ from chronosdb.wal import KeyValue
 _STEP: Final = 8192
 #: A partition begins to serve with this many timers in its wheel. The loader adds the others.
 _FIRST_STEP: Final = 256
+#: A count checks this many timers at a time for outdated ones, or one bucket of up to that many.
+_CHECKED: Final = 16_384
+_CHECKED_MAX: Final = 131_072
 _PENDING_KEY: Final = b"pending"
 _CANCELLED_KEY: Final = b"cancelled"
 _RESCHEDULED_KEY: Final = b"moved"
@@ -87,11 +93,17 @@ class Timers(View):
         #: Last due times of rescheduled events that have ended, until a checkpoint saves them.
         self._ended: dict[int, int] = {}
         self._saving_ended: dict[int, int] = {}
-        #: Invariant: holds every placed, pending timer due before `horizon_ms`. Those timers are
+        #: Invariant: holds every placed, pending timer before the horizon. Those timers are
         #: also in `index`.
         self.wheel = Wheel(self._started_ms, slots=self._memory.wheel_size)
         #: None means that every pending timer is in the wheel.
         self.horizon_ms: int | None = None
+        #: Of the timers that are due at `horizon_ms`, those below this offset are in the wheel.
+        self._horizon_offset = 0
+        #: By how much the wheel may exceed its share: below level 7, a portion can be far larger.
+        self._excess = 0
+        #: Whether the wheel may hold the timer of a cancelled or rescheduled event.
+        self._has_outdated = False
         self.index = TimerIndex(self._store, self._feature_level)
         #: New timers since the last `place`. Most of a backlog fires at once, and never enters the
         #: wheel.
@@ -105,7 +117,7 @@ class Timers(View):
         Most timers of a long log have already fired, so they never need to enter the wheel.
         """
         self._empty()
-        self.horizon_ms = BEGINNING_MS
+        self._set_horizon(BEGINNING)
 
     def publish(self, due_ms: Int64s, first_offset: int) -> None:
         """Add pending events with consecutive offsets from `first_offset`."""
@@ -159,6 +171,7 @@ class Timers(View):
         self._uncount(offsets if mask is None else offsets[mask], self.rescheduled)
         self.index.outdated += self._end(offsets)
         self.cancelled.add_many(offsets)
+        self._has_outdated = True
 
     def give_up(self, offsets: PendingSet) -> PendingSet:
         """Drop the timers of events that have left the partition. Return those that never fired."""
@@ -190,6 +203,7 @@ class Timers(View):
         self._uncount(due.offsets, self.rescheduled)
         self.counts.add_rescheduled(due.due_ms)
         self.index.outdated += due.size
+        self._has_outdated = True
         self.rescheduled.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
         self._incoming.append(due)
         self._unconfirmed.discard_many(due.offsets)
@@ -232,11 +246,18 @@ class Timers(View):
                 self.index.add(valid)
                 self._insert(valid)
         self._incoming.clear()
-        if len(self.wheel) > self._memory.share:
-            edge_ms = self.wheel.cut(self._memory.share // 2)
-            # Never raise the horizon here: later timers may not be loaded yet.
-            if self.horizon_ms is None or edge_ms < self.horizon_ms:
-                self.horizon_ms = edge_ms
+        if len(self.wheel) > self._memory.share + self._excess:
+            self._evict()
+
+    def _evict(self) -> None:
+        """Drop the later half of the wheel's timers, except those that are due."""
+        edge_ms = self.wheel.cut(self._memory.share // 2)
+        if len(self.wheel) > self._memory.share and edge_ms - 1 > self.wheel.time_ms:
+            edge_ms -= 1  # The earliest millisecond has too many. The loader brings back a part.
+            self.wheel.evict(edge_ms)
+        self._excess = 0
+        # Never raise the horizon here: later timers may not be loaded yet.
+        self._set_horizon(min(self._horizon, (edge_ms, 0)))
 
     def expire(self, now_ms: int, limit: int) -> Due:
         """Take at most `limit` timers due at `now_ms` out of the wheel, in the order to fire them.
@@ -303,15 +324,20 @@ class Timers(View):
         return self.horizon_ms if wakeup_ms is None else wakeup_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
-        """Count the timers due in each histogram bucket, given the bucket boundaries.
+        """Count the pending events that are due between each two edges.
 
-        The count includes stale timers of cancelled or rescheduled events, which stay in the wheel.
-        Buckets whose timers are not all in memory yet are omitted.
+        The result ends before a bucket whose timers are not all in memory, or when enough timers
+        have been checked for one step.
         """
-        horizon_ms = self.horizon_ms
-        return self.wheel.count_due(
-            [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
-        )
+        counts = self.wheel.count_due([edge for edge in edges_ms if (edge, 0) <= self._horizon])
+        if not (self._has_outdated and any(counts)):
+            return counts
+        size = bisect_right(list(accumulate(counts)), _CHECKED) or int(counts[0] <= _CHECKED_MAX)
+        if not (total := sum(counts[:size])):
+            return counts[:size]
+        due = self._valid(Due(*self.wheel.peek(edges_ms[0], edges_ms[size], total)))
+        buckets = np.searchsorted(edges_ms, due.due_ms, side="right") - 1
+        return list(np.bincount(buckets, minlength=size).tolist())
 
     def upcoming(self, start_ms: int, stop_ms: int, limit: int) -> Due:
         """Return about the `limit` earliest loaded timers due in [start_ms, stop_ms), unsorted."""
@@ -356,11 +382,11 @@ class Timers(View):
         No checkpoint may run until what was read from it is loaded.
         """
         assert self.horizon_ms is not None
-        return self.index.reading((self.horizon_ms, 0), NEVER_MS)
+        return self.index.reading(self._horizon, NEVER_MS)
 
     def read(self, view: TimerRange, step: int = _STEP) -> Portion:
         """Read the next timers to load into the wheel. Does blocking I/O, in any thread."""
-        return view.first_milliseconds(max(1, min(step, self._memory.share // 4)))
+        return view.first(max(1, min(step, self._memory.share // 4)))
 
     def load_portion(self, portion: Portion) -> None:
         """Add a batch of timers read from disk to the timing wheel.
@@ -368,10 +394,10 @@ class Timers(View):
         Unsaved timers from the batch's time range are added too. The batch is ignored unless it
         starts exactly where the already loaded time range ends.
         """
-        start_ms = portion.start[0]
-        if self.horizon_ms != start_ms:
+        if self._horizon != portion.start:
             return
-        self.horizon_ms = None if portion.stop == NEVER else portion.stop[0]
+        self._set_horizon(portion.stop)
+        self._excess = max(0, portion.due.size - self._memory.share // 4)
         self._insert(self.listed(portion))
 
     def load(self, _lsn: int, /) -> None:
@@ -385,7 +411,7 @@ class Timers(View):
         kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
         self.index.load()
-        self.horizon_ms = BEGINNING_MS
+        self._set_horizon(BEGINNING)
 
     def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
         """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
@@ -467,6 +493,14 @@ class Timers(View):
         return due if mask is None else due.where(mask)
 
     @property
+    def _horizon(self) -> Mark:
+        return NEVER if self.horizon_ms is None else (self.horizon_ms, self._horizon_offset)
+
+    def _set_horizon(self, mark: Mark) -> None:
+        self.horizon_ms = None if mark == NEVER else mark[0]
+        self._horizon_offset = mark[1]
+
+    @property
     def _low_mark(self) -> int:
         """The wheel size below which more timers are loaded."""
         return self._memory.share // 2
@@ -481,13 +515,13 @@ class Timers(View):
         Such a wheel is ahead of the clock and cannot evict timers that it considers due. An
         oversized wheel is therefore replaced with an empty one, to be refilled later.
         """
-        if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
+        if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share + self._excess:
             self._unload(now_ms)
 
     def _unload(self, now_ms: int) -> None:
         """Replace the wheel with an empty one, which is then filled from the stored timers."""
         self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
-        self.horizon_ms = BEGINNING_MS
+        self._set_horizon(BEGINNING)
 
     def _load_at_once(self, taken: Sequence[Due] = (), step: int = _STEP) -> None:
         """Read the next timers beyond the horizon into the wheel, without the background loader.
@@ -505,9 +539,10 @@ class Timers(View):
         self.load_portion(portion)
 
     def _insert(self, due: Due) -> None:
-        """Insert timers into the wheel, except those due after the time range it has loaded."""
+        """Insert timers into the wheel, except those from the horizon on."""
         if self.horizon_ms is not None:
-            due = due.where(due.due_ms < self.horizon_ms)
+            is_tied = (due.due_ms == self.horizon_ms) & (due.offsets < self._horizon_offset)
+            due = due.where((due.due_ms < self.horizon_ms) | is_tied)
         if len(due.offsets):
             self.wheel.insert(due.due_ms, due.offsets)
 
