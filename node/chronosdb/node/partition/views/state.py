@@ -180,9 +180,8 @@ class PartitionState:
         self._views: list[tuple[bytes, View]] = []
         add = self._add_view
         reserve = partial(memory.dedup.reserve, log_id)
-        self.timers = timers = add(
-            _TIMERS, lambda rows: Timers(rows, now_ms, memory, feature_level)
-        )
+        timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory, feature_level))
+        self.timers = timers
         is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.hidden = hidden = add(b"moved", HiddenEvents)
         sources = lambda: timers.pending, reserve, is_stored, lambda: hidden.offsets
