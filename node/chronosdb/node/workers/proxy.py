@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 import trio
@@ -69,11 +70,14 @@ class _Link:
         """Relay a request and its response, until either side finishes or disconnects."""
         self.is_sent = self.is_answered = False
         body = exchange.receive_now()
-        if exchange.has_more_body:
+        # With the length, the worker can refuse a body that is too large before it is sent.
+        length = exchange.headers.get(b"content-length")
+        is_chunked = exchange.has_more_body and length is None
+        if is_chunked:
             headers[b"transfer-encoding"] = b"chunked"
             body = _chunk(body)
         else:
-            headers[b"content-length"] = b"%d" % len(body)
+            headers[b"content-length"] = length or b"%d" % len(body)
         line = f"{exchange.method} {exchange.path}?".encode() + exchange.query + b" HTTP/1.1"
         data = encode_head(line, headers) + body
         rest = data[self.stream.send_now(data) :]
@@ -84,19 +88,19 @@ class _Link:
                 return
             # A worker may refuse a request before it has read all of it.
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._upload, exchange, rest)
+                nursery.start_soon(partial(self._upload, exchange, rest, is_chunked=is_chunked))
                 await self._download(exchange)
                 nursery.cancel_scope.cancel()
 
-    async def _upload(self, exchange: Exchange, first: bytes) -> None:
+    async def _upload(self, exchange: Exchange, first: bytes, *, is_chunked: bool) -> None:
         try:
             with suppress(*_BROKEN):
                 await self.stream.send_all(first)
                 while exchange.has_more_body:
-                    data = _chunk(await exchange.receive())
-                    await self.stream.send_all(
-                        data if exchange.has_more_body else data + _LAST_CHUNK
-                    )
+                    data = await exchange.receive()
+                    if is_chunked:
+                        data = _chunk(data) + (b"" if exchange.has_more_body else _LAST_CHUNK)
+                    await self.stream.send_all(data)
                 self.is_sent = True
         except Disconnected:
             exchange.abandon()
