@@ -255,6 +255,13 @@ groups:
           severity: warning
         annotations:
           summary: "A schedule keeps skipping. `chronos cluster status` names the group that blocks it."
+      - alert: ChronosDBNodeOverloaded
+        expr: chronosdb_node_overloaded > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node gets more requests than it can serve. `chronos cluster status` names the callers."
       - alert: ChronosDBSlowFsync
         expr: histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

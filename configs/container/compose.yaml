@@ -16,6 +16,8 @@ x-node: &node
   environment:
     # Not "auto", because the three containers share this host's CPUs.
     CHRONOS_WORKERS: "2"
+    # The health check has its own port, so that it passes while clients overload the other.
+    CHRONOS_HTTP_PROBES: 127.0.0.1:8081
     # For `docker compose exec n1 chronos ...`.
     CHRONOS_TLS_CA: /run/secrets/ca.pem
     CHRONOS_TOKEN_FILE: /run/secrets/admin.token
@@ -27,7 +29,7 @@ x-node: &node
       - >-
         import ssl, urllib.request as u;
         tls = u.HTTPSHandler(context=ssl.create_default_context(cafile="/run/secrets/ca.pem"));
-        u.build_opener(u.ProxyHandler({}), tls).open("https://127.0.0.1:8080/ready")
+        u.build_opener(u.ProxyHandler({}), tls).open("https://127.0.0.1:8081/ready")
     interval: 10s
     timeout: 5s
     start_period: 5m

@@ -92,6 +92,8 @@ spec:
             - name: CHRONOS_RACK
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            # Probes have their own port, so that they pass while clients overload the other.
+            - {name: CHRONOS_HTTP_PROBES, value: "0.0.0.0:8081"}
             # For `kubectl exec chronosdb-0 -- chronos ...`.
             - {name: CHRONOS_TLS_CA, value: /etc/chronosdb/ca.pem}
             - {name: CHRONOS_TOKEN_FILE, value: /etc/chronosdb/admin.token}
@@ -100,18 +102,19 @@ spec:
             - {name: client, containerPort: 9000}
             - {name: peer, containerPort: 9001}
             - {name: https, containerPort: 8080}
+            - {name: probes, containerPort: 8081}
           # Holds back updates and evictions until this pod's replicas are in sync, for up to a day.
           startupProbe:
-            httpGet: {path: /in-sync, port: https, scheme: HTTPS}
+            httpGet: {path: /in-sync, port: probes, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 17280
           readinessProbe:
-            httpGet: {path: /ready, port: https, scheme: HTTPS}
+            httpGet: {path: /ready, port: probes, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 3
           livenessProbe:
-            httpGet: {path: /health, port: https, scheme: HTTPS}
+            httpGet: {path: /health, port: probes, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

@@ -33,6 +33,7 @@ OTHER = {
     "http": "off",
     "http_api": "off",
     "http_hosts": "a.example,b.example",
+    "http_probes": "127.0.0.1:8181",
     "http_idle_timeout": "11m",
     "kafka_listen": "127.0.0.1:9092",
     "kafka_advertise": "broker.test:9092",

@@ -72,6 +72,7 @@ from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_
 from chronosdb.node.health.hot_partition import hot_partition_notices
 from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
+from chronosdb.node.health.overload import admission_metrics, overload_notices
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.paused_restore import paused_restore_notices
 from chronosdb.node.health.pinned_logs import PinnedLogs
@@ -159,13 +160,21 @@ class Node:
             lambda: self.service if self._serving else None, self._env
         )
         self.requests = RequestCounts()
-        self._health.site = Guard(self.application, config, self.tls.covers, self.requests)
-        self.http = http.Server(
+        self.admission = self._env.admission
+        guard = Guard(self.application, config, self.tls.covers, self.requests, self.admission)
+        self._health.site = guard
+        #: Builds an HTTP server for an application.
+        self.http_server = partial(
+            http.Server,
+            tls=self.tls.acceptor,
+            idle_timeout_ms=config.http_idle_timeout_ms,
+            output=self.output,
+            clock=env.clock,
+        )
+        # A worker's own port takes its supervisor's probes, whose handshakes must not wait.
+        self.http = self.http_server(
             with_forwarded_client(self._health, supervisor_secret),
-            self.tls.acceptor,
-            config.http_idle_timeout_ms,
-            self.output,
-            env.clock,
+            pacing=None if supervisor_secret else guard.pacing,
         )
         self._http_address: str | None = None
         self._admin_token: str | None = None
@@ -219,12 +228,8 @@ class Node:
                     nursery.start_soon(self.output.run)
                     nursery.start_soon(self._input.run)
                     self.tls.start_reloading(nursery)
-                    if config.http is not None:
-                        with address_in_errors(str(config.http)):
-                            bound = await nursery.start(self.http.listen, str(config.http))
-                        self._http_address = bound
-                        self._webhooks.bound.append(bound)
-                        logger.info("health and metrics are at %s", self._http_address)
+                    self.admission.has_ready_work = opener.loop.has_ready_work
+                    await self._listen_http(nursery)
                     mode: NodeMode
                     if bootstrap_record is None:
                         mode = StandaloneMode(env, config, identity, opener, data_dir.raft)
@@ -238,6 +243,16 @@ class Node:
                     nursery.cancel_scope.cancel()
         finally:
             lock.release()
+
+    async def _listen_http(self, nursery: trio.Nursery) -> None:
+        config = self._config
+        if config.http is not None:
+            self._http_address = await self.http.start(nursery, config.http)
+            self._webhooks.bound.append(self._http_address)
+            logger.info("health and metrics are at %s", self._http_address)
+        if config.http_probes is not None:
+            probes = self.http_server(self._health.serve_probe)
+            self._webhooks.bound.append(await probes.start(nursery, config.http_probes))
 
     def _guard_clock(self, *, in_cluster: bool) -> None:
         options = TimeOptions(
@@ -267,9 +282,8 @@ class Node:
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
-        server = self._server(
-            identity, mode, address if mode.fanout.has_peers else "", Turns(opener.loop.senders)
-        )
+        turns = Turns(opener.loop.senders, self.admission.gate("native"))
+        server = self._server(identity, mode, address if mode.fanout.has_peers else "", turns)
         load = LoopLoad(opener.loop.senders, opener.loop.lateness)
         backend = self._backend(identity, mode, broker, server, load)
         self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
@@ -344,6 +358,7 @@ class Node:
             overview.add_check(check)
         overview.add_check(partial(late_node, load.lateness, load.busy))
         overview.add_check(partial(hot_partition_notices, broker.open_partitions, load.busy))
+        overview.add_check(partial(overload_notices, self.admission, backend.metadata))
         overview.add_check(partial(look_ahead_problems, broker))
         overview.add_check(partial(clock_notices, self._env.clock))
         if (files := self.tls.files) is not None:
@@ -431,6 +446,7 @@ class Node:
                 *(self.service.metrics() if self.service else ()),
                 *([self.relay.metric()] if self.relay else ()),
                 *load.metrics(),
+                *admission_metrics(self.admission),
                 *clock_metrics(self._env.clock),
                 *log_output.metrics(),
                 *await backend.admin.overview.metrics(),
@@ -562,7 +578,7 @@ class Node:
             assert self.service is not None
             return Connection(stream, self.service, welcome, options, turns, relay=relay)
 
-        server = Server(connect, config.max_connections)
+        server = Server(connect, config.max_connections, self.admission.gate("native_handshake"))
         relaying.accept(server.serve_relayed)
         return server
 

@@ -82,6 +82,12 @@ class Config:
         ADDRESS_OR_OFF,
         "Address for /health, /ready, /metrics, the API and the dashboard, or off.",
     )
+    http_probes: Address | None = setting(
+        "off",
+        ADDRESS_OR_OFF,
+        "A second address for /health, /ready, /in-sync and /metrics alone, or off. Probes that "
+        "use it never wait behind other clients' TLS handshakes.",
+    )
     http_api: Literal["auto", "on", "off"] = setting(
         "auto",
         choice("auto", "on", "off"),
@@ -781,7 +787,7 @@ def contradictions(config: Config) -> Iterator[str]:
 
 
 def _address_problems(config: Config) -> Iterator[str]:
-    addresses = (config.listen, config.http, config.kafka_listen)
+    addresses = (config.listen, config.http, config.http_probes, config.kafka_listen)
     exposed = [a for a in addresses if a is not None and not a.is_loopback]
     missing = " or ".join(_missing_protections(config))
     if exposed and missing and not config.insecure_i_know:
@@ -792,6 +798,11 @@ def _address_problems(config: Config) -> Iterator[str]:
         )
     if config.listen == config.http and config.listen.port != 0:
         yield f"listen and http are both {config.listen}; give http another port, or off"
+    if (probes := config.http_probes) is not None:
+        if config.http is None:
+            yield "http_probes needs http; to serve only probes, use http with http_api=off"
+        elif probes.port and addresses.count(probes) > 1:
+            yield f"another listener has the address {probes}; give http_probes its own port"
 
 
 def _missing_protections(config: Config) -> Iterator[str]:
@@ -922,7 +933,8 @@ def _reachability_problems(config: Config) -> Iterator[str]:
 
 def _fixed_ports(config: Config) -> Iterator[tuple[str, int]]:
     """Return (label, port) for each port to listen on, except those that the system chooses."""
-    named = [("http", 0 if config.http is None else config.http.port)]
+    shared = {"http": config.http, "http_probes": config.http_probes}
+    named = [(name, address.port) for name, address in shared.items() if address is not None]
     for number in range(FIRST_WORKER, FIRST_WORKER + config.workers):
         port = client_port(config.listen.port, config.workers_port, number)
         named.append((f"{worker_name(number)} (clients)", port))

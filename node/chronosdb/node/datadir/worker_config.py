@@ -50,6 +50,7 @@ def config_of(
         listen=replace(config.listen, port=port),
         advertise=_advertised(config, number),
         http=None if config.http is None else _LOOPBACK_ANY,
+        http_probes=None,
         kafka_listen=kafka_address(config.kafka_listen, number),
         kafka_advertise=kafka_address(config.kafka_advertise, number),
         node_id=name,

@@ -109,6 +109,13 @@ _SYMPTOMS: Final = (
         "A schedule keeps skipping. `chronos cluster status` names the group that blocks it.",
     ),
     Alert(
+        "NodeOverloaded",
+        "chronosdb_node_overloaded > 0",
+        "warning",
+        "2m",
+        "A node gets more requests than it can serve. `chronos cluster status` names the callers.",
+    ),
+    Alert(
         "SlowFsync",
         "histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1",
         "warning",

@@ -23,6 +23,7 @@ from typing_extensions import override
 from chronosdb import wal
 from chronosdb.client.runtime.names import DENIED_KEEP_S, NODE_NAMES, Names
 from chronosdb.client.runtime.race import Race
+from chronosdb.node.runtime.admission import Admission
 from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.clock import Clock, system_clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
@@ -236,6 +237,8 @@ class Environment:
     disk_watch: DiskWatch = field(default_factory=DiskWatch, kw_only=True)
     #: Schedules heavy work on `threads`.
     heavy: HeavyWork = field(init=False)
+    #: Paces the new work of all entrances.
+    admission: Admission = field(init=False, default_factory=Admission)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "heavy", HeavyWork(self.threads))

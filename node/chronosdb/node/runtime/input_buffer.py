@@ -16,7 +16,7 @@ _PAUSE_BYTES: Final = 64 * 1024
 class InputBuffer:
     """Collects a stream's input without a task, and so notices a disconnect at any time."""
 
-    __slots__ = ("_changed", "_is_reading", "_stream", "data", "has_ended", "on_end")
+    __slots__ = ("_changed", "_is_reading", "_stream", "data", "has_ended", "intercept", "on_end")
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
@@ -27,6 +27,8 @@ class InputBuffer:
         self.has_ended = False
         #: Called when the input ends, possibly outside of any task.
         self.on_end: Callable[[], None] | None = None
+        #: Sees the data that arrives while the buffer is empty, and tells whether it has handled it.
+        self.intercept: Callable[[bytes | bytearray | memoryview], bool] | None = None
 
     async def fill(self) -> bool:
         """Wait until `data` has grown. Return False if the input has ended instead."""
@@ -64,6 +66,8 @@ class InputBuffer:
         if not data or self.has_ended:
             self.end()
             return False
+        if self.intercept is not None and not self.data and self.intercept(data):
+            return True
         self.data += data
         self._changed.set()
         self._is_reading = len(self.data) < _PAUSE_BYTES

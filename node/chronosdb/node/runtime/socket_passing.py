@@ -25,7 +25,7 @@ async def peek(connection: TcpStream, size: int, timeout_s: float) -> bytes:
     """Return up to `size` bytes that a client has sent, and leave them to be read; b"" if none."""
     with trio.move_on_after(timeout_s), suppress(OSError):
         await trio.lowlevel.wait_readable(connection.raw_socket)
-        return connection.raw_socket.recv(size, socket.MSG_PEEK)
+        return connection.receive_now(size, peek=True)
     return b""
 
 

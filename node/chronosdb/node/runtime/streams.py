@@ -28,10 +28,9 @@ _READ_BYTES = 64 * 1024
 _TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
-_ACCEPT_BATCH = 32
-#: About half a second of work. An overloaded node with a longer queue would serve only the requests
-#: whose callers have given up.
-_BACKLOG = 512
+_ACCEPT_BATCH = 64
+#: tcpi_state of a connection that neither side has closed.
+_ESTABLISHED = b"\x01"
 _UNSENT_BYTES = 16 * 1024
 #: The errors of accept(2) that concern the listener, and not one connection.
 _LISTENER_ERRORS = frozenset(
@@ -89,6 +88,10 @@ class Stream(trio.abc.HalfCloseableStream):
 
     def has_input(self) -> bool:
         """Return whether data or the end of the stream has arrived, and waits to be received."""
+        return False
+
+    def has_remote_closed(self) -> bool:
+        """Return whether the other side is known to have closed, even behind unread data."""
         return False
 
     def uses_reserved_descriptor(self) -> bool:
@@ -158,6 +161,13 @@ class TcpStream(Stream):
         except OSError:
             return 0
 
+    def receive_now(self, size: int, *, peek: bool = False) -> bytes:
+        """Return up to `size` bytes that have arrived, or b"". With `peek`, leave them to be read."""
+        try:
+            return self._socket.recv(size, socket.MSG_PEEK if peek else 0)
+        except OSError:
+            return b""
+
     @override
     def has_input(self) -> bool:
         try:
@@ -165,6 +175,15 @@ class TcpStream(Stream):
         except OSError as error:
             return not isinstance(error, BlockingIOError)
         return True
+
+    @override
+    def has_remote_closed(self) -> bool:
+        if _TCP_INFO_OPTION is None:
+            return False
+        try:
+            return self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, 1) != _ESTABLISHED
+        except OSError:
+            return True
 
     @override
     def uses_reserved_descriptor(self) -> bool:
@@ -300,32 +319,12 @@ class TcpStream(Stream):
 
 
 @final
-class TcpListener(trio.abc.Listener[Stream]):
-    """A listening socket."""
-
-    def __init__(self, listener: trio.SocketListener) -> None:
-        self._listener = listener
-
-    @property
-    def address(self) -> str:
-        """The bound address, as HOST:PORT."""
-        return _address_of(self._listener)
-
-    @override
-    async def accept(self) -> Stream:
-        return TcpStream(await self._listener.accept())
-
-    @override
-    async def aclose(self) -> None:
-        await self._listener.aclose()
-
-
-@final
-class BatchListener(trio.abc.Listener[TcpStream]):
-    """A listening socket for clients that connect for each request.
+class TcpListener(trio.abc.Listener[TcpStream]):
+    """A listening socket.
 
     Trio accepts one connection in each pass of its scheduler. This takes those that wait together,
-    so that their requests share a commit.
+    so that their requests share a commit, and no queue forms in the kernel, where a probe would wait
+    behind callers that have given up.
     """
 
     def __init__(self, listener: trio.SocketListener) -> None:
@@ -333,7 +332,6 @@ class BatchListener(trio.abc.Listener[TcpStream]):
         self.address = _address_of(listener)
         self._socket = _detach(listener.socket)
         self._socket.setblocking(False)
-        self._socket.listen(_BACKLOG)
         # Connections inherit these options, which are those of trio's streams.
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         with suppress(AttributeError, OSError):
@@ -358,7 +356,9 @@ class BatchListener(trio.abc.Listener[TcpStream]):
 
     @override
     async def aclose(self) -> None:
-        self._socket.close()
+        if self._socket.fileno() != -1:
+            trio.lowlevel.notify_closing(self._socket)
+            self._socket.close()
         await trio.lowlevel.checkpoint()
 
 

@@ -33,6 +33,11 @@ class Timeouts:
             trio.lowlevel.spawn_system_task(self._run)
         self._deadlines[on_timeout] = self._now_s() + self.timeout_s
 
+    def restart(self, on_timeout: Callable[[], None]) -> None:
+        """Give a wait its whole time again."""
+        self._deadlines.pop(on_timeout, None)
+        self.start(on_timeout)
+
     def stop(self, on_timeout: Callable[[], None]) -> None:
         """Forget a wait that has ended."""
         self._deadlines.pop(on_timeout, None)

@@ -250,6 +250,10 @@ class AcceptedStream(Stream):
         return 0 if self._stream is None else self._stream.send_now(data)
 
     @override
+    def has_remote_closed(self) -> bool:
+        return self._transport.has_remote_closed()
+
+    @override
     def uses_reserved_descriptor(self) -> bool:
         return self._transport.uses_reserved_descriptor()
 

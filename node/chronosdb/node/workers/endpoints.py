@@ -13,10 +13,12 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
+from chronosdb.node.health.overload import admission_metrics
 from chronosdb.node.health.report import known_problem_metric
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.admission import Admission
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.workers.exposition import merged
 from chronosdb.node.workers.process import WorkerProcess
@@ -38,6 +40,7 @@ class WorkerEndpoints(Endpoints):
         self.is_started = True
         #: The requests that the supervisor has answered itself.
         self.requests = RequestCounts()
+        self.admission = Admission()
 
     @override
     async def respond(self, path: str, credentials: Credentials) -> Response:
@@ -70,7 +73,8 @@ class WorkerEndpoints(Endpoints):
                 return status, TEXT, body
         pages = {name: body.decode() for name, (status, body) in responses.items() if status == 200}
         pages |= _pages_of_silent([name for name in responses if name not in pages], not pages)
-        pages["supervisor"] = metrics_page([self.requests.metric()]).decode()
+        as_entrance = [self.requests.metric(), *admission_metrics(self.admission)]
+        pages["supervisor"] = metrics_page(as_entrance).decode()
         up = [((w.name,), float(w.serving is not None)) for w in self._workers]
         restarts = [((w.name,), float(w.restarts)) for w in self._workers]
         own = [

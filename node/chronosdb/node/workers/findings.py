@@ -1,4 +1,4 @@
-"""What a supervisor adds to the cluster's status: the workers that wait, or cannot start.
+"""What a supervisor adds to the cluster's status: workers that do not serve, and its own overload.
 
 The supervisor is no node, so it sends its findings to worker 1, which reports them as its own.
 """
@@ -13,7 +13,9 @@ from typing import Final
 import msgspec
 import trio
 
+from chronosdb.node.health.overload import describe_overload
 from chronosdb.node.health.report import abbreviated
+from chronosdb.node.runtime.admission import Admission
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 
@@ -21,6 +23,7 @@ _OPTIONAL: Final = "; to do without it, restart with fewer workers"
 _SURPLUS: Final = ", so that its replicas can move to the remaining workers"
 #: The most workers whose failures are spelled out, so that a message fits a pipe's buffer.
 _LISTED: Final = 5
+_FOLLOW_S: Final = 5.0
 _DECODER: Final = msgspec.json.Decoder(list[Problem])
 
 
@@ -35,6 +38,14 @@ class Findings:
         #: For each worker that waits, what would keep it from starting now, or "".
         self._waiting: dict[int, str] = {}
         self._failed: dict[int, str] = {}
+        self._overload: list[Problem] = []
+
+    async def follow(self, admission: Admission) -> None:
+        """Report when the supervisor's own HTTP port is overloaded, until cancelled."""
+        while True:
+            await trio.sleep(_FOLLOW_S)
+            self._overload = describe_overload(admission, lambda _topic: True)
+            self._on_change(self._problems())
 
     def waits(self, number: int, awaited: str, obstacle: str) -> None:
         """Note that a worker will start when `awaited` is true, unless `obstacle` remains."""
@@ -73,7 +84,7 @@ class Findings:
             blocked = [f"Worker {n} {self._waiting[n]}" for n in numbers if self._waiting[n]]
             message = ". ".join([waits, *blocked[:_LISTED]])
             problems.append(Problem("workers_waiting", NOTICE, "", "", message))
-        return problems
+        return problems + self._overload
 
 
 class FindingsSender:

@@ -20,10 +20,8 @@ from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
-from chronosdb.node.frontends.http.server import Server
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
 from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.clock import system_clock
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.socket_passing import ConnectionReceiver
 from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
@@ -54,10 +52,9 @@ class SupervisedNode:
             if self._link.findings >= 0:
                 nursery.start_soon(self._findings.run, self._link.findings)
             if self._link.public:
-                idle_ms = self._config.http_idle_timeout_ms
-                server = Server(
-                    self.pages(), node.tls.acceptor, idle_ms, node.output, system_clock()
-                )
+                pages = self.pages()
+                assert isinstance(pages.site, Guard)
+                server = node.http_server(pages, pacing=pages.site.pacing)
                 nursery.start_soon(server.run, [ConnectionReceiver(self._link.channel)])
             await node.run(task_status)
             nursery.cancel_scope.cancel()
@@ -68,7 +65,9 @@ class SupervisedNode:
         pages = _MachinePages(self._link, tls.network(workers=True), self._node.application)
         # What the API may serve depends on who can reach the machine's port, not the worker's own.
         exposed = replace(self._config, http=Address(*split_address(self._link.public)))
-        pages.site = Guard(pages.route, exposed, tls.covers, self._node.requests)
+        pages.site = Guard(
+            pages.route, exposed, tls.covers, self._node.requests, self._node.admission
+        )
         return pages
 
 

@@ -30,7 +30,7 @@ from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.server import Server
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.environment import Environment, address_in_errors
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.socket_passing import peek
 from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.node.tls.node_tls import NodeTls
@@ -100,6 +100,7 @@ class Supervisor:
                     config, self._env, identity, self._connect, link, processes=self._processes
                 )
                 await nursery.start(workers.run)
+                nursery.start_soon(workers.findings.follow, pages.admission)
                 pages.is_started = True
                 assert workers.first.address is not None
                 name = f"{identity.machine} with {config.workers} workers".lstrip()
@@ -139,8 +140,11 @@ class Supervisor:
             config.workers_http == "auto" and in_cluster
         )
         hand_over = self._hand_over if is_direct else None
-        with address_in_errors(str(config.http)):
-            await nursery.start(server(pages, hand_over=hand_over).listen, str(config.http))
+        assert isinstance(pages.site, Guard)
+        public = server(pages, hand_over=hand_over, pacing=pages.site.pacing)
+        await public.start(nursery, config.http)
+        if config.http_probes is not None:
+            await server(pages.serve_probe).start(nursery, config.http_probes)
         private = server(with_forwarded_client(pages, self._secret))
         address = await nursery.start(private.listen, _ANY_PORT)
         return SupervisorLink(self._secret.decode(), str(config.http), address)
@@ -149,7 +153,7 @@ class Supervisor:
         """Pass a new HTTP connection to the next worker that can take it, if there is one.
 
         Probes stay here, so that a worker's crash cannot break one. With TLS they cannot be told
-        apart.
+        apart, and need the port `http_probes` for that.
         """
         if _PROBE.match(await peek(connection, _PEEK_BYTES, _PEEK_S)):
             return False
@@ -163,7 +167,9 @@ class Supervisor:
         network = self._tls.network(workers=True)
         endpoints = WorkerEndpoints(self._processes, network, self._secret)
         proxy = WorkerProxy(self._processes, network, self._secret)
-        endpoints.site = Guard(proxy, self._config, self._tls.covers, endpoints.requests)
+        endpoints.site = Guard(
+            proxy, self._config, self._tls.covers, endpoints.requests, endpoints.admission
+        )
         return endpoints
 
     async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:

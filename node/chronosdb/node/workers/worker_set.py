@@ -76,7 +76,7 @@ class WorkerSet:
         self._has_moved = identity.peers != first_peer_address(config)
         self._first_started = trio.Event()
         self.first = self._process(FIRST_WORKER, identity.first_name)
-        self._findings = Findings(identity.machine, self.first.report)
+        self.findings = Findings(identity.machine, self.first.report)
         #: The workers that should be serving, starting with worker 1.
         self._processes = processes
         processes.append(self.first)
@@ -176,7 +176,7 @@ class WorkerSet:
 
     def _forget(self, place: _WorkerPlace) -> None:
         self._processes[:] = [one for one in self._processes if one.name != place.name]
-        self._findings.clear(place.number)
+        self.findings.clear(place.number)
 
     async def _retire_standalone(self, place: _WorkerPlace) -> None:
         """Drain a surplus worker. It stays a member, because a later start may need its name."""
@@ -213,13 +213,13 @@ class WorkerSet:
                 if place.is_needed or isinstance(error, WorkerRemoved):
                     raise
                 is_surplus = place.number > self._config.workers
-                if self._findings.failed(place.number, str(error), is_surplus=is_surplus):
+                if self.findings.failed(place.number, str(error), is_surplus=is_surplus):
                     logger.warning("worker %d cannot start yet: %s", place.number, error)
                 place.has_failed = True
                 place.settled.set()
                 await trio.sleep(backoff.next_s())
             else:
-                self._findings.clear(place.number)
+                self.findings.clear(place.number)
                 return
 
     async def _start(self, place: _WorkerPlace, tasks: trio.Nursery) -> None:
@@ -256,7 +256,7 @@ class WorkerSet:
 
     async def _admit(self, place: _WorkerPlace) -> None:
         async def show(awaited: str) -> None:
-            self._findings.waits(place.number, awaited, await self._port_obstacle(place))
+            self.findings.waits(place.number, awaited, await self._port_obstacle(place))
             place.settled.set()
 
         await self._membership.wait_until_may_grow(show)

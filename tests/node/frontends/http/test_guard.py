@@ -9,6 +9,7 @@ from chronosdb.node.configuration.config import Address, Config
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.guard import Guard
+from chronosdb.node.runtime.admission import Admission
 from tests.support.http_transport import MemoryTransport, server_of
 
 EXPOSED = {"http": Address("0.0.0.0", 8080), "insecure_i_know": True}
@@ -50,7 +51,10 @@ async def get(app, headers):
 )
 async def test_only_intended_requests_pass(settings, headers, status):
     response = await get(
-        Guard(show_certificate, Config(**settings), lambda _host: False, RequestCounts()), headers
+        Guard(
+            show_certificate, Config(**settings), lambda _host: False, RequestCounts(), Admission()
+        ),
+        headers,
     )
     assert response.status_code == status
     assert response.headers["content-security-policy"].startswith("default-src 'none'")
@@ -67,7 +71,7 @@ async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name
 
 
 async def test_scripts_load_through_a_proxy_that_changes_the_host_but_data_does_not():
-    guard = Guard(show_certificate, Config(), lambda _host: False, RequestCounts())
+    guard = Guard(show_certificate, Config(), lambda _host: False, RequestCounts(), Admission())
     async with httpx.AsyncClient(
         transport=MemoryTransport(server_of(guard)),
         base_url="http://localhost:8080",

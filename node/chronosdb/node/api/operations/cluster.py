@@ -23,6 +23,7 @@ from chronosdb.node.api.resources import (
 )
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.controls import in_force
+from chronosdb.node.health.overload import NODE_OVERLOADED
 from chronosdb.node.health.report import TOKEN_EXPIRING
 from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
@@ -93,7 +94,11 @@ class ClusterOperations(BaseSession):
         if not self._may_describe_topic("*"):  # A node's problem may name any topic in its text.
             hidden = "the details need the grant describe:*"
             problems = [p if p.topic else replace(p, message=hidden) for p in problems]
-            names_topics = ProblemKind.SINGLE_POINT_OF_FAILURE.code, ProblemKind.DISK_FILLING.code
+            names_topics = {
+                ProblemKind.SINGLE_POINT_OF_FAILURE.code,
+                ProblemKind.DISK_FILLING.code,
+                NODE_OVERLOADED,
+            }
             notices = [replace(n, message=hidden) if n.kind in names_topics else n for n in notices]
         if not self.policy.allows(self.principal, Permission(Action.ADMINISTER, ACCOUNTS)):
             hidden = "a user's token will soon expire; the details need the role admin"

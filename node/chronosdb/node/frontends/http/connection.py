@@ -10,13 +10,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from email.utils import formatdate
 from functools import lru_cache
-from typing import Final, final
+from typing import final
 
 import trio
 from typing_extensions import override
 
 from chronosdb.node.frontends.http.exchange import (
     LINGER_S,
+    SERVER,
     App,
     Disconnected,
     Exchange,
@@ -25,6 +26,7 @@ from chronosdb.node.frontends.http.exchange import (
     encode_head,
     lists,
 )
+from chronosdb.node.frontends.http.pacing import Pacing
 from chronosdb.node.frontends.http.parsing import (
     HeadReader,
     RequestHead,
@@ -38,9 +40,6 @@ from chronosdb.node.runtime.reusable_scope import ReusableScope
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.runtime.timeouts import Timeouts
 
-#: Released TypeScript clients take any other name for a proxy's.
-_SERVER: Final = b"hypercorn-h11"
-
 
 @dataclass(frozen=True, slots=True)
 class Port:
@@ -51,6 +50,8 @@ class Port:
     #: Limits the wait for the next head.
     idle: Timeouts
     now_ms: Callable[[], int]
+    #: None if the port serves only probes.
+    pacing: Pacing | None
 
 
 @final
@@ -110,6 +111,8 @@ class Connection:
         buffer = self.input.data
         self.port.idle.start(self.input.end)
         try:
+            if not buffer and self.port.pacing is not None:
+                self.input.intercept = self._refuse
             if not (buffer or await self.input.fill()):
                 raise Disconnected
             if (head := take_short_head(buffer)) is not None:
@@ -120,7 +123,22 @@ class Connection:
                     raise Disconnected
             return head
         finally:
+            self.input.intercept = None
             self.port.idle.stop(self.input.end)
+
+    def _refuse(self, data: bytes | bytearray | memoryview) -> bool:
+        """Refuse a publish as it arrives, if the node sheds it. Waking the task would cost more."""
+        pacing = self.port.pacing
+        assert pacing is not None
+        response = pacing.requests.is_shedding and pacing.refusal_of(
+            bytes(data), self.remote.address
+        )
+        if not response:
+            return False
+        self.port.idle.restart(self.input.end)
+        if self.stream.send_now(response) < len(response):
+            self.input.end()  # The client does not read its responses.
+        return True
 
     async def _linger(self) -> None:
         """Let a client that is still sending read the last response, which a reset could lose."""
@@ -136,7 +154,7 @@ class _Exchange(Exchange):
     refusal = 0
 
     def __init__(self, connection: Connection, head: RequestHead) -> None:
-        method, target, headers, is_old = head
+        method, target, headers, _ = head
         super().__init__(method, target, headers, connection.remote, connection.port.output)
         connection.scope.reset()
         self.scope = connection.scope
@@ -144,9 +162,7 @@ class _Exchange(Exchange):
         self._body = body_of(headers)
         self.has_more_body = self._body.has_more
         #: Whether the connection closes after the response.
-        self.is_last = is_old or (
-            b"connection" in headers and lists(headers[b"connection"], b"close")
-        )
+        self.is_last = head.is_last()
 
     async def meet_expectation(self) -> None:
         """Ask for the body, if the client waits for that."""
@@ -191,7 +207,7 @@ class _Exchange(Exchange):
 
     def _head(self, status: int, headers: Headers) -> bytes:
         headers[b"date"] = _date(self._connection.port.now_ms() // 1000)
-        headers[b"server"] = _SERVER
+        headers[b"server"] = SERVER
         return encode_head(b"HTTP/1.1 %d " % status, headers)
 
 

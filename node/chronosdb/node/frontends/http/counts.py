@@ -24,6 +24,10 @@ class RequestCounts:
             method = exchange.method if exchange.method in METHODS else "other"
             self._counts[method, exchange.route, exchange.status // 100] += 1
 
+    def add_refusal(self, route: str) -> None:
+        """Count a publish that was refused before it became an exchange."""
+        self._counts["POST", route, 5] += 1
+
     def metric(self) -> Metric:
         """Return the counts."""
         samples = [

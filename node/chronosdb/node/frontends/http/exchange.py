@@ -13,6 +13,8 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
 from chronosdb.node.runtime.reusable_scope import ReusableScope
 
+#: Released TypeScript clients take any other name for a proxy's.
+SERVER: Final = b"hypercorn-h11"
 #: A client that takes longer to read a response is disconnected.
 SEND_TIMEOUT_S: Final = 30.0
 #: The time that a client gets to finish a body that nobody reads.

@@ -10,7 +10,9 @@ from typing import Final
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.exchange import App, Exchange
+from chronosdb.node.frontends.http.pacing import COST, Pacing
 from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.runtime.admission import Admission
 from chronosdb.wire.text import quoted
 
 #: The User-Agent of webhook requests.
@@ -45,11 +47,18 @@ def disabled_reason(config: Config) -> str | None:
 
 
 class Guard:
-    """Refuses requests if the API is off or another site sent them, and answers failed ones."""
+    """Refuses requests from other sites or to a disabled API, paces the rest, and answers errors."""
 
     def __init__(
-        self, app: App, config: Config, is_certified: Callable[[str], bool], counts: RequestCounts
+        self,
+        app: App,
+        config: Config,
+        is_certified: Callable[[str], bool],
+        counts: RequestCounts,
+        admission: Admission,
     ) -> None:
+        self.pacing = Pacing(admission, counts, _HEADERS)
+        self._take = admission.take
         self._counts = counts
         self._is_certified = is_certified
         self._app = app
@@ -63,6 +72,8 @@ class Guard:
         exchange.default_headers = _HEADERS
         try:
             self._check(exchange)
+            if not self._take(COST):
+                await self.pacing.wait(exchange)
             await self._app(exchange)
         except HttpError as error:
             await error.respond(exchange)

@@ -14,13 +14,13 @@ from typing import Final, NamedTuple, final
 
 import httptools
 
-from chronosdb.node.frontends.http.exchange import Headers, headers_of
+from chronosdb.node.frontends.http.exchange import Headers, headers_of, lists
 
 #: Also the limit on trailers. A cursor in a URL grows with the partition count.
 MAX_HEAD_BYTES: Final = 64 * 1024
-_SHORT_HEAD_BYTES: Final = 1024
+SHORT_HEAD_BYTES: Final = 1024
 _LENGTH_DIGITS: Final = 18
-_HEAD_END: Final = b"\r\n\r\n"
+HEAD_END: Final = b"\r\n\r\n"
 _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n"
 #: The last byte of an empty line, as at the end of chunks. The line may begin before the buffer.
 _EMPTY_LINE: Final = re.compile(rb"\n(?<![^\r]\n)(?<![^\n]\r\n)")
@@ -42,6 +42,11 @@ class RequestHead(NamedTuple):
     target: bytes
     headers: Mapping[bytes, bytes]
     is_old: bool
+
+    def is_last(self) -> bool:
+        """Tell whether the connection closes after the response."""
+        headers = self.headers
+        return self.is_old or (b"connection" in headers and lists(headers[b"connection"], b"close"))
 
 
 @final
@@ -80,8 +85,8 @@ class HeadReader:
             Unparsable: the head is malformed, too long or unusual. It remains in the buffer.
         """
         found = self._found
-        last = buffer.find(_HEAD_END, max(self._fed - 3, 0))
-        end = len(buffer) if last < 0 else last + len(_HEAD_END)
+        last = buffer.find(HEAD_END, max(self._fed - 3, 0))
+        end = len(buffer) if last < 0 else last + len(HEAD_END)
         if end > MAX_HEAD_BYTES:
             raise Unparsable(431)
         _feed(self._parser, buffer[self._fed : end])
@@ -108,16 +113,17 @@ def take_short_head(buffer: bytearray) -> RequestHead | None:
 
     A client sends the same few heads again and again, so each is parsed only once.
     """
-    if (last := buffer.find(_HEAD_END, 0, _SHORT_HEAD_BYTES)) < 0:
+    if (last := buffer.find(HEAD_END, 0, SHORT_HEAD_BYTES)) < 0:
         return None
-    end = last + len(_HEAD_END)
-    head = _parse_whole(bytes(buffer[:end]))
+    end = last + len(HEAD_END)
+    head = parse_head(bytes(buffer[:end]))
     del buffer[:end]
     return head
 
 
 @lru_cache(maxsize=512)
-def _parse_whole(head: bytes) -> RequestHead | None:
+def parse_head(head: bytes) -> RequestHead | None:
+    """Parse a whole head, or raise Unparsable."""
     return HeadReader().take(bytearray(head))
 
 
@@ -134,14 +140,14 @@ def _is_unusual(headers: Headers, *, is_old: bool) -> bool:
 
 def take_response_head(buffer: bytearray) -> tuple[int, Headers] | None:
     """Like `HeadReader.take`, for the status and headers of another node process's response."""
-    if (last := buffer.find(_HEAD_END)) < 0:
+    if (last := buffer.find(HEAD_END)) < 0:
         if len(buffer) > MAX_HEAD_BYTES:
             raise Unparsable
         return None
     found = _Fields()
     parser = httptools.HttpResponseParser(found)
-    _feed(parser, buffer[: last + len(_HEAD_END)])
-    del buffer[: last + len(_HEAD_END)]
+    _feed(parser, buffer[: last + len(HEAD_END)])
+    del buffer[: last + len(HEAD_END)]
     return parser.get_status_code(), headers_of(found.fields)
 
 

@@ -41,6 +41,10 @@ class Endpoints(ABC):
             return self._serve(path, exchange)
         return self.site(exchange)
 
+    def serve_probe(self, exchange: Exchange) -> Awaitable[None]:
+        """Serve one request to the port `http_probes`, which has no `site`."""
+        return self._serve(unquote(exchange.path), exchange)
+
     async def _serve(self, path: str, exchange: Exchange) -> None:
         status, content_type, body = await self.respond(path, exchange.credentials())
         headers = {b"content-type": content_type.encode()}

@@ -58,11 +58,11 @@ class HttpError(Exception):
         self._problem = ProblemDetails(
             "about:blank", title, status, detail[:_DETAIL_CHARS], code, retryable, details or {}
         )
-        self._headers = {b"content-type": PROBLEM_JSON.encode(), **(headers or {})}
+        self.headers = {b"content-type": PROBLEM_JSON.encode(), **(headers or {})}
         if retryable:
-            self._headers[b"retry-after"] = b"1"
+            self.headers[b"retry-after"] = b"1"
         if status == 401:
-            self._headers[b"www-authenticate"] = b"Bearer"
+            self.headers[b"www-authenticate"] = b"Bearer"
 
     @classmethod
     def of(cls, error: ChronosError) -> HttpError:
@@ -73,8 +73,11 @@ class HttpError(Exception):
             status = 403
         return cls(status, error.code, detail_of(error), details=error.details)
 
+    def body(self) -> bytes:
+        """Return the body of the response."""
+        return msgspec.json.encode(self._problem) + b"\n"
+
     async def respond(self, exchange: Exchange) -> None:
         """Send the error response."""
         drop_frames(self)
-        body = msgspec.json.encode(self._problem) + b"\n"
-        await exchange.respond(self._problem.status, self._headers, body)
+        await exchange.respond(self._problem.status, self.headers, self.body())

@@ -10,12 +10,14 @@ import trio
 
 from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
+from chronosdb.node.frontends.http.pacing import Pacing
 from chronosdb.node.frontends.http.parsing import Unparsable
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.streams import BatchListener, Stream, TcpStream, open_listeners
+from chronosdb.node.runtime.environment import address_in_errors
+from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 
@@ -46,9 +48,11 @@ class Server:
         clock: Clock,
         *,
         hand_over: HandOver | None = None,
+        pacing: Pacing | None = None,
     ) -> None:
         idle = Timeouts(idle_timeout_ms / 1000)
-        self._port = Port(app, output, idle, clock.system_ms)
+        self._port = Port(app, output, idle, clock.system_ms, pacing)
+        self._pacing = pacing
         self._tls = tls
         self._hand_over = hand_over
         self._connections = 0
@@ -61,9 +65,15 @@ class Server:
         Raises:
             OSError: the address cannot be bound.
         """
-        listeners = [BatchListener(one) for one in await open_listeners(*split_address(address))]
+        listeners = [TcpListener(one) for one in await open_listeners(*split_address(address))]
         task_status.started(listeners[0].address)
         await self.run(listeners)
+
+    async def start(self, nursery: trio.Nursery, address: object) -> str:
+        """Run `listen` in a nursery, and return the bound address. An OSError names the address."""
+        with address_in_errors(str(address)):
+            bound: str = await nursery.start(self.listen, str(address))
+        return bound
 
     async def run(self, listeners: Sequence[trio.abc.Listener[TcpStream]]) -> None:
         """Serve the connections of some listeners, until cancelled."""
@@ -94,9 +104,18 @@ class Server:
                 if refusal := self._refusal(stream):
                     logger.warning("an HTTP connection was refused: %s", refusal)
                     stream.close()
+                elif self._sheds(stream):
+                    stream.close()
                 else:
                     self._connections += 1
                     nursery.start_soon(self._run_connection, stream, name="HTTP connection")
+
+    def _sheds(self, stream: TcpStream) -> bool:
+        if (pacing := self._pacing) is None:
+            return False
+        if self._tls:
+            return pacing.handshakes.refuses_connection(stream)
+        return pacing.requests.is_shedding and pacing.refuses_first(stream)
 
     def _refusal(self, stream: TcpStream) -> str:
         if open_files.is_reserved(stream.raw_socket.fileno(), monitoring=True):
@@ -116,6 +135,8 @@ class Server:
             stream.close()
 
     async def _serve_tls(self, transport: TcpStream, tls: Acceptor) -> None:
+        if self._pacing and not await self._pacing.handshakes.admit_connection(transport):
+            return
         async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:
             with trio.move_on_after(_HANDSHAKE_S) as timeout:
                 is_encrypted = isinstance(await stream.handshake(), TlsStream)

@@ -14,13 +14,25 @@ from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT16, INT32, Reader
 from chronosdb.node.frontends.kafka.responses import Responses
-from chronosdb.node.frontends.kafka.schema import API_KEYS, ErrorCode, Response, Schema, schemas_of
+from chronosdb.node.frontends.kafka.schema import (
+    API_KEYS,
+    ErrorCode,
+    Request,
+    Response,
+    Schema,
+    schemas_of,
+)
+from chronosdb.node.runtime.admission import UNIT_BYTES, Waiter
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import ChronosError, ProtocolError
 
 _Args = TypeVarTuple("_Args")
 
 _API_VERSIONS: Final = API_KEYS["api_versions"]
+_PRODUCE: Final = API_KEYS["produce"]
+#: What a small Produce takes of the node's allowance.
+_COST: Final = 3
+_NAME_CHARS: Final = 256
 #: The API key, its version, the correlation id, and the length of the client id.
 _HEADER: Final = struct.Struct(">hh4sh")
 
@@ -44,6 +56,7 @@ class Dispatcher:
         self._host = host
         self._config = config
         self._env = env
+        self._gate = env.admission.gate("kafka")
         self._state = ConnectionState()
 
     def handle(self, frame: bytes) -> Iterator[Work]:
@@ -71,6 +84,8 @@ class Dispatcher:
         if request.flexible:
             reader.skip_tagged_fields()
         decoded = request.read(reader)
+        if key == _PRODUCE and not self._gate.take(cost := _COST + len(frame) // UNIT_BYTES):
+            yield self._queue(f"{self._host} {client_id[:_NAME_CHARS]}", decoded, cost)
         encode = partial(_frame, key, header, response)
         if isinstance(api.handler, Pipelined):
             finish = yield from api.handler.steps(call, decoded)
@@ -78,6 +93,16 @@ class Dispatcher:
         else:
             handle = partial(api.handler, call, decoded)
             yield partial(self._respond, len(frame), _result, handle, response, encode)
+
+    def _queue(self, caller: str, request: Request, cost: int) -> Work:
+        """Return the wait for a Produce's turn.
+
+        None is refused: a producer has few requests in flight, and fills larger batches meanwhile.
+        """
+        for topic in request.topic_data[:1]:
+            self._gate.note_source(caller, topic.name[:_NAME_CHARS], cost)
+        self._gate.add(self, waiter := Waiter(cost, lambda: False, may_refuse=False))
+        return waiter.wake.wait
 
     async def _respond(
         self, request_bytes: int, build: Callable[[*_Args], Awaitable[bytes]], *arguments: *_Args

@@ -26,6 +26,7 @@ class KafkaServer:
         self._env = env
         self._agenda = agenda
         self._apis = declare_apis()
+        self._gate = env.admission.gate("kafka_handshake")
         self.connections = 0
 
     async def run(self, listeners: Listeners) -> None:
@@ -41,6 +42,8 @@ class KafkaServer:
             return
         self.connections += 1
         try:
+            if not await self._gate.admit_connection(stream):
+                return
             await Connection(
                 stream, self._service, self._apis, self._config, self._env, agenda=self._agenda
             ).run()

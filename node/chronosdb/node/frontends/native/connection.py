@@ -4,6 +4,8 @@ Publishes and acks are handled in `_received`, a callback that runs when data ar
 request, and any wait for memory, is handed to the connection's reading task. No further input is
 handled until that task has dealt with it, which keeps requests in order and slows a client that
 sends too much. Two more tasks write large output and watch for silence.
+
+On a busy node, publishes wait in a `Backlog`, and acks, renewals and pings pass them.
 """
 
 from __future__ import annotations
@@ -13,16 +15,18 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 import trio
 
 from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
+from chronosdb.node.frontends.native.backlog import NEW_WORK, URGENT, Backlog, NewWork
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.frontends.native.relay import ConnectionRelay
 from chronosdb.node.frontends.native.requests import Requests
+from chronosdb.node.runtime.admission import UNIT_BYTES, Gate
 from chronosdb.node.runtime.agenda import Agenda, WakeQueue
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
@@ -74,7 +78,8 @@ class Turns:
     All of a node's connections share them, so that a crowd cannot delay timers and heartbeats.
     """
 
-    def __init__(self, agenda: Agenda) -> None:
+    def __init__(self, agenda: Agenda, gate: Gate) -> None:
+        self.gate = gate
         self.soon = agenda.soon
         #: Requests that need a task, such as joining a group. Publishes and acks need none.
         self.requests = WakeQueue(agenda, 16)
@@ -130,6 +135,8 @@ class Connection:
         self._is_silent = False
         #: The work that the reading task must finish before the next message is handled.
         self._next: Work | None = None
+        self._take = turns.gate.take
+        self._backlog: Backlog | None = None
 
     @property
     def inflight_bytes(self) -> int:
@@ -193,6 +200,8 @@ class Connection:
                 while self._next is not None:
                     await self._next()
                     self._next = self._handle_buffered()
+            if self._backlog is not None:
+                await self._after_backlog(m.Closing(""))
         except ProtocolError as error:
             logger.info("closing a client connection after a protocol error: %s", error)
             self.close(f"protocol error: {error}")
@@ -260,14 +269,47 @@ class Connection:
                 break
             if self._intake.nbytes:
                 self._intake.resize(0)
-            if (handler := self._requests.without_task.get(type(message))) is None:
-                return partial(self._handle, message)
-            if (work := handler(message)) is not None:
+            if type(message) in NEW_WORK:
+                nbytes = len(getattr(message, "batch", b""))
+                if self._backlog is not None or not self._take(1 + nbytes // UNIT_BYTES):
+                    self._postpone(cast("NewWork", message), nbytes)
+                    continue
+            elif self._backlog is not None and type(message) not in URGENT:
+                return partial(self._after_backlog, message)
+            if (work := self._begin(message)) is not None:
                 return work
         else:
             self._partial_since_s = None
         self._waiting_since_s = self._now_s()
         return None
+
+    def _begin(self, message: m.Message) -> Work | None:
+        """Handle a message, or return the work that must end before the next is handled."""
+        handler = self._requests.without_task.get(type(message))
+        return partial(self._handle, message) if handler is None else handler(message)
+
+    def _postpone(self, message: NewWork, nbytes: int) -> None:
+        if self._backlog is None:
+            self._backlog = Backlog(self._turns.gate, self._requests, self._begin_unless_closing)
+            self._spawn(partial(self._run_backlog, self._backlog))
+        self._backlog.add(message, nbytes)
+
+    def _begin_unless_closing(self, message: m.Message) -> Work | None:
+        return None if self._outgoing.closing else self._begin(message)
+
+    async def _run_backlog(self, backlog: Backlog) -> None:
+        try:
+            await backlog.run()
+        finally:
+            self._backlog = None
+
+    async def _after_backlog(self, message: m.Message) -> None:
+        """Handle a message in order. An overloaded node drops the backlog of a client that leaves."""
+        is_dropped = isinstance(message, m.Closing) and self._turns.gate.is_shedding
+        if self._backlog is not None and not is_dropped:
+            await self._backlog.ended.wait()
+        if (work := self._begin_unless_closing(message)) is not None:
+            await work()
 
     async def _watch_idle(self, reading: trio.CancelScope) -> None:
         """Stop reading from the connection when the client has sent nothing for too long.

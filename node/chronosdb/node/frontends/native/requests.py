@@ -15,11 +15,18 @@ from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.operation import OPERATIONS, arguments_of
 from chronosdb.node.api.operations.leaders import LEADER_REQUESTS
 from chronosdb.node.api.service import Service, Session
+from chronosdb.node.runtime.admission import OVERLOADED
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.gc_tuning import drop_frames
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
+from chronosdb.wire.errors import (
+    AuthError,
+    ChronosError,
+    InvalidArgument,
+    Overloaded,
+    ProtocolError,
+)
 from chronosdb.wire.limits import MAX_REASON_CHARS, PROTOCOL_VERSION
 
 #: Leader changes are announced for at most this many topics per connection. For other topics the
@@ -111,6 +118,20 @@ class Requests:
         except ChronosError as error:
             self._respond(number, m.Failed, error)
             return None
+
+    def caller(self) -> str:
+        """Return the client's address and name."""
+        return f"{self._stream.remote_host()} {self._client_name}".strip()
+
+    def count_waiting(self, requests: int, nbytes: int) -> None:
+        """Add requests that have not begun to those that await a response, or subtract them."""
+        self.unanswered += requests
+        self.inflight_bytes += nbytes
+        self._input.used += nbytes
+
+    def refuse(self, number: int) -> None:
+        """Respond with Overloaded to a request that has not begun."""
+        self._send(m.Failed(number, Overloaded.code, OVERLOADED, True, {}))
 
     def close(self) -> None:
         """End the session. Its queued publishes count only towards their partitions' limits now."""

@@ -11,6 +11,7 @@ import trio
 
 from chronosdb.node.frontends.native.connection import Connection
 from chronosdb.node.monitoring.readings import Traffic
+from chronosdb.node.runtime.admission import OVERLOADED, Gate
 from chronosdb.node.runtime.environment import Listeners
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session
@@ -27,12 +28,16 @@ _USE_TLS: Final = (
 )
 #: The response to a client that sends plaintext to a TLS port.
 TLS_REQUIRED: Final = Session(Role.SERVER).send(m.Failed(0, TlsError.code, _USE_TLS, True, {}))
+_OVERLOADED: Final = Session(Role.SERVER).send(m.Closing(OVERLOADED))
 
 
 class Server:
     """Accepts and serves native protocol connections."""
 
-    def __init__(self, connect: Callable[[Stream], Connection], max_connections: int) -> None:
+    def __init__(
+        self, connect: Callable[[Stream], Connection], max_connections: int, gate: Gate
+    ) -> None:
+        self._gate = gate
         self._connect = connect
         self._max_connections = max_connections
         #: An ordered set, so that broadcasts are deterministic.
@@ -58,7 +63,7 @@ class Server:
             try:
                 with self._accepting:
                     await trio.serve_listeners(
-                        self._serve, list(listeners), handler_nursery=nursery
+                        self._admit, list(listeners), handler_nursery=nursery
                     )
             finally:
                 self._nursery = None
@@ -90,6 +95,13 @@ class Server:
         self.refuse()
         for connection in self._connections:
             connection.close(reason)
+
+    async def _admit(self, stream: Stream) -> None:
+        """Serve a new connection in its turn. One that holds a scarce descriptor does not wait."""
+        if not (stream.uses_reserved_descriptor() or await self._gate.admit_connection(stream)):
+            stream.send_now(_OVERLOADED)  # With TLS this sends nothing, and so saves the handshake.
+        elif not self._accepting.cancel_called:
+            await self._serve(stream)
 
     async def _serve(self, stream: Stream) -> None:
         if len(self._connections) >= self._max_connections:

@@ -175,6 +175,10 @@ class CommitLoop:
         async with self._trimming:
             await self._clear()
 
+    def has_ready_work(self) -> bool:
+        """Tell whether the next turn would stage records or send something."""
+        return min(inf if self._jobs else self.writers.due_ms, self.senders.due_ms) == -inf
+
     def _turn(self) -> float:
         """Run one turn of each agenda that has work, and return the wall time of the next work.
 

@@ -1,0 +1,122 @@
+"""A gate serves a burst whole, and keeps a node useful under lasting overload (I42)."""
+
+from random import Random
+
+import pytest
+import trio
+
+from chronosdb.node.health.overload import describe_overload
+from chronosdb.node.runtime.admission import ALLOWANCE, QUEUED_MAX, Admission, Ticket
+from tests.support.busy import make_busy
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+STEP_S = 0.25
+COST = ALLOWANCE // 8
+CAPACITY = 32
+
+
+class Call(Ticket):
+    def __init__(self, gate, lane, timeout_s):
+        super().__init__(COST, self)
+        self.timeout_s = timeout_s
+        self.is_served = gate.take(COST)
+        if not (self.is_served or gate.refuses(lane)):
+            gate.add(lane, self)
+
+    def has_given_up(self, waited_s):
+        return waited_s >= self.timeout_s
+
+    def set(self):
+        # The work itself takes a step.
+        waited_s = trio.current_time() + STEP_S - self.since_s
+        self.is_served = self.is_admitted and waited_s < self.timeout_s
+
+
+@pytest.fixture
+async def admission():
+    make_busy(admission := Admission(), STEP_S)
+    return admission
+
+
+@pytest.fixture
+def gate(admission):
+    return admission.gate("test")
+
+
+async def offer(gate, load, seconds, timeout_s=10, lanes=1):
+    calls = []
+    for step in range(1, int(seconds / STEP_S) + 1):
+        while len(calls) < load * CAPACITY * STEP_S * step:
+            calls.append(Call(gate, len(calls) % lanes, timeout_s))
+        await trio.sleep(STEP_S)
+    return calls
+
+
+def served(calls):
+    return sum(call.is_served for call in calls)
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_any_lasting_overload_is_served_near_capacity_and_then_forgotten(gate, seed):
+    random = Random(seed)
+    load = random.choice([1.25, 2.5, 5])
+    callers = {"timeout_s": random.choice([3, 5, 10]), "lanes": random.choice([1, 3, 1000])}
+    await offer(gate, load, 60, **callers)
+    during = await offer(gate, load, 20, **callers)
+    await offer(gate, 0.5, 5, **callers)
+    after = await offer(gate, 0.5, 5, **callers)
+    after += await offer(gate, 8, STEP_S, **callers)
+    await trio.sleep(10)
+    assert served(during) >= 0.9 * CAPACITY * 20
+    assert served(after) == len(after)
+
+
+async def test_a_burst_of_patient_callers_is_served_whole(gate):
+    calls = await offer(gate, 30, 1, timeout_s=60) + await offer(gate, 0.75, 20, timeout_s=60)
+    await trio.sleep(60)
+    assert served(calls) == len(calls)
+
+
+async def test_a_light_caller_is_served_beside_a_flood(gate):
+    light = []
+    for _ in range(30):
+        await offer(gate, 5, 1)
+        light.append(Call(gate, "light", 1))
+    await trio.sleep(1)
+    assert gate.refused
+    assert served(light) == len(light)
+
+
+async def test_a_flood_at_one_gate_does_not_hold_up_another(admission, gate):
+    await offer(gate, 20, 1)
+    call = Call(admission.gate("other"), 0, 1)
+    await trio.sleep(1)
+    assert call.is_served
+
+
+@pytest.mark.parametrize("lanes", [1, 10**6])
+async def test_the_queue_has_a_limit(gate, lanes):
+    await offer(gate, 500, STEP_S, lanes=lanes)
+    assert gate.waiting <= QUEUED_MAX // COST + 1
+
+
+async def test_the_allowance_waits_for_other_work_but_not_for_ever():
+    admission = Admission()
+    admission.has_ready_work = lambda: True
+    admission.take(ALLOWANCE)
+    passes = 0
+    while not admission.take(1):
+        passes += 1
+        await trio.lowlevel.checkpoint()
+    assert 8 <= passes <= 10
+
+
+async def test_only_a_recent_overload_is_reported(admission, gate):
+    await offer(gate, 2, 1)
+    await trio.sleep(5)
+    assert not describe_overload(admission, bool)
+    await offer(gate, 5, 15)
+    assert describe_overload(admission, bool)
+    await trio.sleep(60)
+    assert not describe_overload(admission, bool)
