@@ -105,6 +105,10 @@ class Lab:
         """Start `work`, a module-level async function, in a client process."""
         return self._clients.submit(_run, partial(work, *args, **kwargs))
 
+    def start_long(self, work: Callable[[], Work[T]], seconds: float) -> Future[T]:
+        """Like `start`, for work that is meant to take `seconds`."""
+        return self._clients.submit(_run, work, seconds)
+
     def run(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `work` in a client process and return its result.
 
@@ -155,14 +159,14 @@ async def _admit(server: str, node: str, peer_address: str) -> None:
         await db.cluster.add(node, peer_address)
 
 
-def _run(work: Callable[[], Work[T]]) -> T:
+def _run(work: Callable[[], Work[T]], extra_s: float = 0) -> T:
     """Run `work` on asyncio, the event loop that most applications use.
 
     Raises:
         BenchError: the client failed, or did not finish in time.
     """
     try:
-        return anyio.run(_within_limit, work, backend="asyncio")
+        return anyio.run(_within_limit, work, extra_s, backend="asyncio")
     except (ChronosError, TimeoutError, ExceptionGroup) as error:
         cause = _leaf(error)
         if isinstance(cause, BenchError):
@@ -172,8 +176,8 @@ def _run(work: Callable[[], Work[T]]) -> T:
         raise
 
 
-async def _within_limit(work: Callable[[], Work[T]]) -> T:
-    with anyio.fail_after(WORK_S_MAX):
+async def _within_limit(work: Callable[[], Work[T]], extra_s: float) -> T:
+    with anyio.fail_after(WORK_S_MAX + extra_s):
         return await work()
 
 

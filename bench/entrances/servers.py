@@ -46,17 +46,22 @@ class Servers:
     #: Only ChronosDB has these.
     native: str = ""
     kafka: str = ""
+    probe_ports: Sequence[int] = ()
+    nodes: Sequence[NodeProcess] = ()
 
 
 @contextmanager
 def chronosdb(setup: Setup, checkout: Path | None, lab: Lab) -> Iterator[Servers]:
     """Start nodes with all entrances, from another `checkout` or else from this one."""
     http_ports = free_ports(setup.nodes)
+    probe_ports = [] if checkout else free_ports(setup.nodes)
     kafka = [f"127.0.0.1:{free_ports(setup.workers)[0]}" for _ in http_ports]
 
     def start(home: Path, n: int) -> NodeProcess:
         options = ["--config", str(home / f"n{n}.toml"), *ALLOW_LOOPBACK]
         options += ["--http", f"127.0.0.1:{http_ports[n]}", "--kafka-listen", kafka[n]]
+        if probe_ports:
+            options += ["--http-probes", f"127.0.0.1:{probe_ports[n]}"]
         if setup.nodes == 1:
             options += worker_options(setup.workers)
         else:
@@ -71,7 +76,9 @@ def chronosdb(setup: Setup, checkout: Path | None, lab: Lab) -> Iterator[Servers
         def used_s() -> float:
             return sum(sum(node.cpu_s_by_process()) for node in nodes)
 
-        yield Servers(used_s, http_ports, *credentials, addresses(nodes), ",".join(kafka))
+        yield Servers(
+            used_s, http_ports, *credentials, addresses(nodes), ",".join(kafka), probe_ports, nodes
+        )
 
 
 @contextmanager
