@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import logging
 import ssl
 import time
 from collections import Counter
@@ -28,6 +29,7 @@ _PROBE_S: Final = 3
 
 async def watch(servers: Servers, seconds: float) -> Figures:
     """Return the counts of what went wrong."""
+    logging.disable(logging.WARNING)  # The worker warns of the jobs that the end interrupts.
     starts = Counter[str]()
     failed = Counter({"failed probes": 0, "failed statuses": 0})
 

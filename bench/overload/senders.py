@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import ssl
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, cycle
@@ -102,43 +103,72 @@ async def native(servers: Servers) -> AsyncIterator[Send]:
         yield lambda call: next(turns).send(next(numbers), call)
 
 
-class _Http(asyncio.Protocol):
-    """A connection with one call in flight. A response is small enough to arrive in one piece."""
+class _Http:
+    """A connection with one call in flight. Asyncio's transports cost as much as a node's work.
 
-    def __init__(self, request: bytes, call: Call, idle: dict[_Http, None] | None) -> None:
+    A request and a response are small enough to go in one piece.
+    """
+
+    def __init__(
+        self, port: int, tls: ssl.SSLContext | None, request: bytes, idle: dict[_Http, None] | None
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
         self._request = request
-        self._call = call
         self._idle = idle
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast("asyncio.Transport", transport)
-        self.send(self._call)
+        self._socket = socket.socket()
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket.connect_ex(("127.0.0.1", port))
+        self._tls = tls
+        self._fd = self._socket.fileno()
+        self._is_connected = self._is_sent = False
+        self._loop.add_writer(self._fd, self._step)
 
     def send(self, call: Call) -> None:
         self._call = call
-        call.give_up = self.transport.abort
-        self.transport.write(self._request)
+        self._is_sent = False
+        call.give_up = self.close
+        if self._is_connected:
+            self._step()
 
-    def data_received(self, data: bytes) -> None:
-        if not data.startswith(b"HTTP/"):
+    def close(self) -> None:
+        (self._loop.remove_reader if self._is_connected else self._loop.remove_writer)(self._fd)
+        self._socket.close()
+        if self._idle is not None:
+            self._idle.pop(self, None)
+
+    def _step(self) -> None:
+        try:
+            if not self._is_connected:
+                self._connected()
+            if not self._is_sent:
+                self._socket.send(self._request)  # This also advances a TLS handshake.
+                self._is_sent = True
+                return
+            data = self._socket.recv(4096)
+        except (BlockingIOError, ssl.SSLWantReadError):
             return
-        if self._idle is None or b"connection: close" in data:
-            self.transport.abort()
+        except OSError:
+            data = b""
+        if self._idle is None or not data or b"connection: close" in data:
+            self.close()
         else:
             self._idle[self] = None
         self._call.end(is_ok=data.startswith(b"HTTP/1.1 2"))
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        del exc
-        if self._idle is not None:
-            self._idle.pop(self, None)
-        self._call.end(is_ok=False)
+    def _connected(self) -> None:
+        self._loop.remove_writer(self._fd)
+        if self._tls is not None:
+            self._socket = self._tls.wrap_socket(
+                self._socket, server_hostname="127.0.0.1", do_handshake_on_connect=False
+            )
+        self._loop.add_reader(self._fd, self._step)
+        self._is_connected = True
 
 
 @asynccontextmanager
 async def http(servers: Servers, *, keeps: bool) -> AsyncIterator[Send]:
     """Publish on an idle connection if it `keeps` them and has one, and else on a new one."""
-    loop = asyncio.get_running_loop()
     tls = ssl.create_default_context(cafile=servers.ca_file) if servers.ca_file else None
     body = json.dumps({"payload": _PAYLOAD.decode(), "after": "1d"})
     login = f"Authorization: Bearer {servers.token}\r\n" if servers.token else ""
@@ -149,24 +179,17 @@ async def http(servers: Servers, *, keeps: bool) -> AsyncIterator[Send]:
     pools: dict[int, dict[_Http, None]] = {port: {} for port in servers.http_ports}
     turns = cycle(pools)
 
-    async def connect(port: int, call: Call) -> None:
-        with suppress(OSError):
-            factory = partial(_Http, request, call, pools[port] if keeps else None)
-            await loop.create_connection(factory, "127.0.0.1", port, ssl=tls)
-            return
-        call.end(is_ok=False)
-
     def send(call: Call) -> None:
         if idle := pools[port := next(turns)]:
             idle.popitem()[0].send(call)
         else:
-            call.give_up = loop.create_task(connect(port, call)).cancel
+            _Http(port, tls, request, idle if keeps else None).send(call)
 
     try:
         yield send
     finally:
         for connection in [one for idle in pools.values() for one in idle]:
-            connection.transport.abort()
+            connection.close()
 
 
 @asynccontextmanager
