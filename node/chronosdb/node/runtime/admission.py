@@ -32,6 +32,7 @@ ALLOWANCE: Final = 384
 #: A request costs one more unit for so many bytes.
 UNIT_BYTES: Final = 8192
 HANDSHAKE_COST: Final = 24
+_DROP_COST: Final = 4
 #: The most work that waits at one gate.
 QUEUED_MAX: Final = 65_536
 #: The allowance is renewed after so many passes of trio, even if other work is still ready.
@@ -252,7 +253,7 @@ class Gate:
         ticket.is_admitted = not (ticket.may_refuse and self._drops(ticket, waited_s, now_s))
         ticket.wake.set()
         self._admitted += ticket.is_admitted
-        return ticket.cost if ticket.is_admitted else 1
+        return ticket.cost if ticket.is_admitted else min(ticket.cost, _DROP_COST)
 
     def _pop(self) -> Ticket:
         name, lane = self._lanes.popitem(last=False)
