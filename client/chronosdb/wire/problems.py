@@ -12,6 +12,8 @@ from chronosdb.wire.messages import Problem
 
 #: The severity of what status reports although it needs no operator, and fails no check.
 NOTICE = "notice"
+#: The kind of the notice about a node that answers pings, but gave no report in time.
+NODE_SLOW = "node_slow"
 
 
 class ProblemKind(Enum):

@@ -42,6 +42,16 @@ async def test_nodes_fail_one_after_the_other_and_return(nodes):
     assert not await problems(nodes["n1"])
 
 
+@pytest.mark.long
+async def test_peers_that_answer_pings_are_slow_and_not_down(nodes):
+    await nodes.topic()
+    for name in ("n2", "n3"):
+        nodes[name].node.service._backend.admin.overview.add_check(trio.sleep_forever)
+    found = (await state(nodes["n1"])).cluster
+    assert not found.problems
+    assert [one.node for one in found.notices if one.kind == "node_slow"] == ["n2", "n3"]
+
+
 def test_a_majority_without_a_leader():
     [problem] = metadata_problems(["a", "b", "c"], "", dict.fromkeys("ab"))
     assert problem.kind == "no_metadata_leader"

@@ -12,6 +12,7 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.values import format_age, format_bytes, format_share, struct_json
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
+from chronosdb.wire.problems import NODE_SLOW
 
 
 def show_cluster(
@@ -45,11 +46,20 @@ def show_cluster(
     )
     machines = machines_of(cluster)
     if by_node or not any(node.machine for node in cluster.nodes):
-        app.output.table(columns, [_node(node, cluster.leader) for node in cluster.nodes])
+        app.output.table(
+            columns,
+            [
+                _node(node, cluster.leader, is_slow=node.name in _slow(cluster))
+                for node in cluster.nodes
+            ],
+        )
     else:
         app.output.table(
             ("machine", "workers", *columns[1:]),
-            [_machine(name, nodes, cluster.leader) for name, nodes in machines.items()],
+            [
+                _machine(name, nodes, cluster.leader, _slow(cluster))
+                for name, nodes in machines.items()
+            ],
         )
     if topic is not None:
         app.output.write("\n")
@@ -126,16 +136,20 @@ def _health(cluster: ClusterState) -> str:
         if count
     ]
     # Counted here, because a node of an older release reports stale health without a majority.
-    reached = [node.reached for node in cluster.nodes if node.votes]
+    reached = [node.reached or node.name in _slow(cluster) for node in cluster.nodes if node.votes]
     if not wrong and 2 * sum(reached) <= len(reached):
         return "unknown, there is no majority"
     return ", ".join(wrong) or "all led, all in sync"
 
 
-def _node(node: NodeState, leader: str) -> tuple[object, ...]:
+def _slow(cluster: ClusterState) -> set[str]:
+    return {one.node for one in cluster.notices or () if one.kind == NODE_SLOW}
+
+
+def _node(node: NodeState, leader: str, *, is_slow: bool) -> tuple[object, ...]:
     words = [node.state]
     if not node.reached:
-        words.append("unreachable")
+        words.append("slow" if is_slow else "unreachable")
     if node.name == leader:
         words.append("Raft leader")
     elif node.votes:
@@ -154,7 +168,7 @@ def _node(node: NodeState, leader: str) -> tuple[object, ...]:
     )
 
 
-def _machine(name: str, nodes: list[NodeState], leader: str) -> tuple[object, ...]:
+def _machine(name: str, nodes: list[NodeState], leader: str, slow: set[str]) -> tuple[object, ...]:
     """Return a machine's row: the sums of its workers' counts, and the worst of their readings."""
     worst = replace(
         nodes[0],
@@ -169,7 +183,8 @@ def _machine(name: str, nodes: list[NodeState], leader: str) -> tuple[object, ..
     )
     reached = sum(node.reached for node in nodes)
     workers = str(reached) if reached == len(nodes) else f"{reached} of {len(nodes)}"
-    return (name, workers, *_node(worst, leader)[1:])
+    is_slow = any(node.name in slow for node in nodes)
+    return (name, workers, *_node(worst, leader, is_slow=is_slow)[1:])
 
 
 def _replica(replica: CopyState) -> str:

@@ -135,6 +135,7 @@ class ClusterMode:
         self._departures = DepartureCheck(env, data_dir, watermarks, calls, lambda: metadata.view)
         self.replica_manager.on_dropped = self._departures.preserve
         self.controller.hold(self.replica_manager)
+        self._has_answered = cluster.peers.has_answered
         self.controller.reaches = cluster.peers.is_up
         self.partition_manager = ReplicatedPartitions(
             env,
@@ -226,7 +227,11 @@ class ClusterMode:
             self._me,
             metadata=self.metadata,
             readings=LocalStatus(
-                self._heartbeat_status, self._lags, self._unserved, self._storage.disk_bytes
+                self._heartbeat_status,
+                self._lags,
+                self._unserved,
+                self._storage.disk_bytes,
+                self._has_answered,
             ),
             fanout=self.fanout,
             one_machine=of_workers,

@@ -21,7 +21,7 @@ from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import sites_of
 from chronosdb.wire import messages as m
-from chronosdb.wire.problems import NOTICE, ProblemKind
+from chronosdb.wire.problems import NODE_SLOW, NOTICE, ProblemKind
 
 
 @dataclass(slots=True)
@@ -128,10 +128,10 @@ def _topic_problem(topic: str, kind: ProblemKind, partitions: Sequence[int]) -> 
 
 
 def metadata_problems(
-    voters: Sequence[str], leader: str, readings: Mapping[str, NodeReading]
+    voters: Sequence[str], leader: str, answering: Collection[str]
 ) -> Iterator[m.Problem]:
     """Report a problem if no majority of Raft voters responds, or if there is no Raft leader."""
-    missing = [voter for voter in voters if voter not in readings]
+    missing = [voter for voter in voters if voter not in answering]
     if 2 * len(missing) >= len(voters):
         yield ProblemKind.NO_MAJORITY.problem(
             f"no majority: {len(voters) - len(missing)} of {len(voters)} voters responded; start or"
@@ -156,12 +156,13 @@ def single_points_of_failure(
 
 
 def node_problems(
-    nodes: Sequence[m.NodeState], *, is_standalone: bool = False
+    nodes: Sequence[m.NodeState], *, is_standalone: bool = False, slow: Collection[str] = ()
 ) -> Iterator[m.Problem]:
     """Report nodes that are down, and differing time zone data or cron library versions."""
     machines: dict[str, list[m.NodeState]] = {}
     for node in nodes:
-        machines.setdefault(node.machine_name, []).append(node)
+        judged = replace(node, reached=True) if node.name in slow else node
+        machines.setdefault(node.machine_name, []).append(judged)
     for name, members in machines.items():
         yield from _machine_problems(name, members, is_standalone=is_standalone)
     calendars: dict[str, list[str]] = {}
@@ -205,6 +206,16 @@ def _machine_problems(
         elif node.state == NodeState.FENCED:
             message = f"node {node.name} is fenced and leads nothing; check its log and its clock"
             yield ProblemKind.NODE_DOWN.problem(message, node=node.name)
+
+
+def slow_notices(nodes: Collection[str]) -> Iterator[m.Problem]:
+    """Give a notice for each node that is running, but did not report in time."""
+    for node in sorted(nodes):
+        message = (
+            f"node {node} is running, but too slow to report, so its own problems are not listed;"
+            " check its load and its network"
+        )
+        yield m.Problem(NODE_SLOW, NOTICE, node, "", message)
 
 
 def shared_addresses(nodes: Sequence[m.NodeState]) -> Iterator[m.Problem]:

@@ -9,12 +9,14 @@ from importlib.metadata import version
 from typing import Final
 
 import msgspec
+import trio
 
 from chronosdb.node.health.availability import (
     metadata_problems,
     node_problems,
     shared_addresses,
     single_points_of_failure,
+    slow_notices,
     survey_partitions,
 )
 from chronosdb.node.health.hot_partition import if_useful
@@ -42,6 +44,8 @@ from chronosdb.wire.problems import NOTICE, ProblemKind
 _WITHIN_MS: Final = 1_500
 #: A node counts as up for this long after a heartbeat.
 _HEARD_MS: Final = 1_000
+#: An answer to a ping that arrives this soon after a request may have been sent before it.
+_IN_FLIGHT_S: Final = 0.25
 
 _version = cache(version)
 
@@ -57,6 +61,8 @@ class LocalStatus:
     #: See `NodeReading.unserved`; None on a standalone node.
     unserved: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None = None
     disk_bytes: Callable[[], tuple[int, int] | None] = lambda: None
+    #: Whether a peer has answered a ping after a time.
+    has_answered: Callable[[str, float], bool] = lambda _node, _since_s: False
 
 
 @dataclass(slots=True)
@@ -67,6 +73,8 @@ class _Reports:
     heard: dict[str, f.HeartbeatStatus] = field(default_factory=dict)
     #: Replica lag in bytes, by (partition, node).
     lags: dict[tuple[int, str], int] = field(default_factory=dict)
+    #: The nodes that gave no report in time, although they were running meanwhile.
+    slow: set[str] = field(default_factory=set)
 
 
 class Overview:
@@ -138,6 +146,7 @@ class Overview:
 
     async def _collect(self, topic: str | None) -> _Reports:
         """Collect status reports, omitting nodes that do not respond."""
+        since_s = trio.current_time() + _IN_FLIGHT_S
         responses: Mapping[str, f.NodeReading | ChronosError]
         if not self._fanout.has_peers:  # It may not be registered in the metadata yet.
             responses = {self._node_id: await self._read(topic)}
@@ -154,6 +163,8 @@ class Overview:
                 reports.lags.update(
                     {(lag.partition, lag.node): lag.nbytes for lag in response.lags}
                 )
+            elif name == self._node_id or self._readings.has_answered(name, since_s):
+                reports.slow.add(name)
         return reports
 
     async def _cluster(self, view: ClusterView, reports: _Reports) -> m.ClusterState:
@@ -161,6 +172,8 @@ class Overview:
         expect_replicas = count_machines(sites_of(members.values())) > 1 and not self._one_machine
         # A node that the controller hears from is serving, even if this node cannot reach it.
         heard = {name for name, one in reports.heard.items() if one.silent_ms < _HEARD_MS}
+        heard |= reports.slow
+        answering = {*reports.readings, *reports.slow}
         survey = await survey_partitions(
             view, reports.readings, expect_replicas=expect_replicas, heard=heard
         )
@@ -170,13 +183,14 @@ class Overview:
             for name, info in members.items()
         ]
         leader = self._metadata.leader or ""
-        if leader not in reports.readings:
+        if leader not in answering:
             leader = ""
         shared = [
-            *metadata_problems(voters, leader, reports.readings),
-            *node_problems(nodes, is_standalone=self._one_machine),
+            *metadata_problems(voters, leader, answering),
+            *node_problems(nodes, is_standalone=self._one_machine, slow=reports.slow),
         ]
         reported = [problem for one in reports.readings.values() for problem in one.problems]
+        reported += bounded(slow_notices(reports.slow))
         if not self._one_machine:
             reported += bounded(shared_addresses(nodes))
             running = {*reports.readings, *heard}

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from math import inf
 from typing import Final, NamedTuple
 
 import trio
@@ -85,12 +86,14 @@ class _Opened(NamedTuple):
     reader: FrameReader
     keys: Keys
 
-    def start(self, nursery: trio.Nursery, patience: int = 1) -> SendQueue:
+    def start(
+        self, nursery: trio.Nursery, on_answer: Callable[[], None], patience: int = 1
+    ) -> SendQueue:
         """Start the tasks that write to the connection and watch it, and return its queue."""
         outgoing = SendQueue(self.stream, Sealer(self.keys.dialler))
         nursery.start_soon(_ping, outgoing, patience * _PING_S)
         nursery.start_soon(outgoing.pump)
-        nursery.start_soon(_watch, self, patience * _PING_TIMEOUT_S)
+        nursery.start_soon(_watch, self, patience * _PING_TIMEOUT_S, on_answer)
         return outgoing
 
 
@@ -116,6 +119,8 @@ class Link:
         #: The same queue, if the peer is too old for a bulk connection.
         self._bulk: SendQueue | None = None
         self._problem = ""
+        #: When the peer last answered a ping.
+        self.answered_s = -inf
         #: The secret that the peer accepted last.
         self._secret = context.me.secret
         #: Leads to where the peer has answered, whatever its name resolves to now.
@@ -268,8 +273,10 @@ class Link:
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         try:
             async with trio.open_nursery() as nursery:
-                self._outgoing = main.start(nursery)
-                self._bulk = bulk.start(nursery, _BULK_PATIENCE) if bulk else self._outgoing
+                self._outgoing = main.start(nursery, self._answered)
+                self._bulk = (
+                    bulk.start(nursery, self._answered, _BULK_PATIENCE) if bulk else self._outgoing
+                )
                 self._context.on_up(self._peer)
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
@@ -277,6 +284,9 @@ class Link:
             self._outgoing = self._bulk = None
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
+
+    def _answered(self) -> None:
+        self.answered_s = trio.current_time()
 
     def _report(self, problem: str) -> None:
         """Log a connection problem, unless it repeats the previous one."""
@@ -291,7 +301,7 @@ async def _ping(outgoing: SendQueue, interval_s: float) -> None:
         await wait_until(next_tick_s(interval_s))
 
 
-async def _watch(opened: _Opened, timeout_s: float) -> None:
+async def _watch(opened: _Opened, timeout_s: float, on_answer: Callable[[], None]) -> None:
     """Read ping responses; raise if they time out or any other frame arrives."""
     stream, reader, keys = opened
     opener = Opener(keys.acceptor)
@@ -302,3 +312,4 @@ async def _watch(opened: _Opened, timeout_s: float) -> None:
                 raise BadFrame("unexpected frame on an outbound connection: expected only pings")
         if timeout.cancelled_caught:
             raise trio.TooSlowError("ping timed out")
+        on_answer()

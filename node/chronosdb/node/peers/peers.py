@@ -117,6 +117,10 @@ class Peers:
         """Return whether the outbound connection to `peer` is open."""
         return peer in self._links and self._links[peer][0].is_up
 
+    def has_answered(self, peer: str, since_s: float) -> bool:
+        """Return whether `peer` is connected, and has answered a ping after a time."""
+        return self.is_up(peer) and self._links[peer][0].answered_s > since_s
+
     def has_capacity(self, peer: str, channel: int = Channel.CALLS) -> bool:
         """Return whether the link to `peer` can take a large frame on a channel."""
         return peer in self._links and self._links[peer][0].has_capacity(channel)

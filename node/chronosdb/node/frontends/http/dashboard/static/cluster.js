@@ -26,28 +26,35 @@ const REPLICA_PROBLEMS = ["no_leader", "under_replicated"];
 const NAMES_MAX = 12;
 /** From this busy share on, a node has little time to spare. */
 const BUSY_HIGH = 0.8;
+const LOAD_NOTICES = ["node_overloaded", "node_slow"];
 
 export async function cluster(params) {
   const [state, { topics }] = await Promise.all([get("/cluster"), get("/topics")]);
   const topic = params.topic ?? topics[0]?.name;
   const problems = state.problems ?? [];
+  const load = (state.notices ?? []).filter((one) => LOAD_NOTICES.includes(one.kind));
+  const slow = new Set(load.filter((one) => one.kind === "node_slow").map((one) => one.node));
+  const nodes = state.nodes.map((node) =>
+    slow.has(node.name) ? { ...node, reached: true, state: `${node.state}, slow` } : node,
+  );
+  const findings = [...problems, ...load];
   const health = problems.length
     ? badge(plural(problems.length, "problem"), toneOf(problems[0]))
     : badge("healthy", "good");
   return [
     heading(["Cluster ", health], `${state.cluster_id}, as seen by ${state.answered_by}`),
-    h("div.notices", {}, [...Map.groupBy(problems, (one) => one.kind).values()].map(sameKind)),
+    h("div.notices", {}, [...Map.groupBy(findings, (one) => one.kind).values()].map(sameKind)),
     figures({
       Partitions: number(state.partitions),
       "Without a leader": number(state.leaderless),
       "Under-replicated": number(state.behind),
       "Being reassigned": number(state.moving),
     }),
-    state.nodes.some((node) => node.machine) && card("Machines", null, machines(state.nodes)),
+    nodes.some((node) => node.machine) && card("Machines", null, machines(nodes)),
     card(
       "Nodes",
       null,
-      table(state.nodes, [
+      table(nodes, [
         ["Node", (node) => h("strong", {}, node.name)],
         ["State", nodeState],
         [
@@ -74,7 +81,7 @@ export async function cluster(params) {
       "Replicas",
       topic && topicMenu(topics, topic, "cluster", "Choose a topic"),
       topic
-        ? await replicas(topic, state.nodes).catch(failure)
+        ? await replicas(topic, nodes).catch(failure)
         : empty("No topics", "A topic's replicas appear here."),
     ),
   ];
