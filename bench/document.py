@@ -52,6 +52,7 @@ def pages() -> dict[Path, str]:
         performance = replaced(performance, marker, text)
     readme = replaced(README.read_text(), "figures", figures.table(figures.README_ROWS, records))
     sizing = replaced(SIZING.read_text(), "entrances", figures.entrances_table(records["peers"]))
+    sizing = replaced(sizing, "overload", figures.overload_table(records["bench"]))
     texts = {README: readme, PERFORMANCE: performance, SIZING: sizing}
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from bench import cells
 from bench.case import Table
+from bench.pieces.overload import SENDERS as OVERLOAD_SENDERS
 from bench.record import Record
 
 
@@ -127,6 +128,17 @@ def entrances_table(record: Record) -> str:
     rows = (f"| {name} | {' | '.join(map(pair, works))} |\n" for name, works in _ENTRANCES.items())
     head = "| Entrance | A publish | On half a core | A job | On half a core |\n"
     return "".join([head, "|---|---:|---:|---:|---:|\n", *rows])
+
+
+def overload_table(record: Record) -> str:
+    """Render the useful work of an overloaded node, as a share of its capacity."""
+    lines = ["| Entrance | At 2.5 times its capacity | At 5 times |", "|---|---:|---:|"]
+    if (measured := record.table("overload")) is not None:
+        for case in OVERLOAD_SENDERS:
+            shares = [cells.median(measured, case, figure) for figure in ("at 2.5", "at 5")]
+            shown = (UNMEASURED if share is None else f"{share:.2f}" for share in shares)
+            lines.append(f"| {case} | {' | '.join(shown)} |")
+    return "\n".join([*lines, ""])
 
 
 def _median(measured: Table, case: str, figure: re.Match[str]) -> str:

@@ -17,7 +17,7 @@ from bench.overload import bystanders, senders
 from bench.overload.demand import Demand
 from bench.overload.throttle import throttled
 
-_SENDERS: Final[dict[str, senders.Sender]] = {
+SENDERS: Final[dict[str, senders.Sender]] = {
     "native": senders.native,
     "Kafka": senders.kafka,
     "HTTP, kept connections": partial(senders.http, keeps=True),
@@ -33,7 +33,7 @@ _RECOVERY_S: Final = 10.0
 def piece(*, seconds: float = 120.0, core: int = 25, nodes: int = 1, workers: int = 1) -> Piece:
     """Build a case for each entrance."""
     cases = []
-    for name in _SENDERS:
+    for name in SENDERS:
         setup = Setup(nodes, workers, secure=name.startswith("HTTPS"))
         cases.append(Case(name, partial(_measure, setup, name, core / 100, seconds)))
     parts = {
@@ -72,7 +72,7 @@ async def _offer(servers: Servers, name: str, seconds: float) -> Figures:
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     gc.set_threshold(20_000)  # There can be over 100,000 open calls.
-    async with _SENDERS[name](servers) as send:
+    async with SENDERS[name](servers) as send:
         demand = Demand(send)
         capacity = await demand.capacity(max(seconds / 8, min(seconds, 5)))
         figures = {"capacity/s": capacity}

@@ -47,6 +47,7 @@ SMALL_RUNS = [
     ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
     ("machines --count 2 --rate 20 --seconds 1", "idle CPU % per process"),
     ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
+    ("overload --seconds 1 --case kept", "capacity/s"),
     ("entrances --seconds 1 --callers 2", "events/s"),
     ("entrances --seconds 1 --callers 2 --nodes 3 --secure --work http-job", "events/s"),
     ("failover --case also", "serving s"),
