@@ -1,5 +1,6 @@
 """Connections in memory to an HTTP server."""
 
+import json
 import time
 from contextlib import asynccontextmanager, suppress
 
@@ -11,6 +12,8 @@ from chronosdb.node.frontends.http.server import Server
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.testing.network import stream_pair
+from tests.process.http_protocol import cases
+from tests.process.http_protocol.conversation import Conversation
 
 
 def server_of(app, tls=None, idle_timeout_ms=5000, output=None):
@@ -29,6 +32,18 @@ async def connected(server):
     async with trio.open_nursery() as nursery, ours:
         nursery.start_soon(serve)
         yield ours
+
+
+def request(route, *headers, **fields):
+    body = json.dumps(fields).encode()
+    target = b"/api/v1/topics/t/" + route.encode()
+    return cases.post(b"Content-Length: %d" % len(body), *headers, body=body, target=target)
+
+
+async def call(stream, route, *headers, **fields):
+    await stream.send_all(request(route, *headers, **fields))
+    [reply] = await Conversation(stream).replies()
+    return reply
 
 
 class MemoryTransport(httpx.AsyncBaseTransport):

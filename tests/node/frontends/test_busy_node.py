@@ -14,10 +14,9 @@ from chronosdb.node.runtime.admission import QUEUED_MAX, Admission, Waiter
 from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded
-from tests.node.frontends.http.test_connections import call, request
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.busy import make_busy
-from tests.support.http_transport import connected
+from tests.support.http_transport import call, connected, request
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 from tests.support.secured import secured_broker, token_of
@@ -108,7 +107,8 @@ async def test_a_refused_http_publish_leaves_its_connection_usable(clock, cut):
         await wait_all_tasks_blocked()
         await stream.send_all(data[cut:])
         [reply] = await Conversation(stream).replies()
-        assert (reply.status, json.loads(reply.body)["code"]) == (503, "overloaded")
+        assert reply.status == 503
+        assert json.loads(reply.body)["code"] == "overloaded"
         route = "POST", "/api/v1/topics/{topic}/events", "5xx"
         assert node.node.requests.metric().samples == [(route, 1)]
         await trio.sleep(4)

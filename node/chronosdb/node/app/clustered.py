@@ -135,7 +135,6 @@ class ClusterMode:
         self._departures = DepartureCheck(env, data_dir, watermarks, calls, lambda: metadata.view)
         self.replica_manager.on_dropped = self._departures.preserve
         self.controller.hold(self.replica_manager)
-        self._has_answered = cluster.peers.has_answered
         self.controller.reaches = cluster.peers.is_up
         self.partition_manager = ReplicatedPartitions(
             env,
@@ -231,7 +230,7 @@ class ClusterMode:
                 self._lags,
                 self._unserved,
                 self._storage.disk_bytes,
-                self._has_answered,
+                self._cluster.peers.has_answered,
             ),
             fanout=self.fanout,
             one_machine=of_workers,

@@ -13,7 +13,7 @@ from chronosdb.node.frontends.http.routes import consuming
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.http_api import standalone_api
-from tests.support.http_transport import connected, server_of
+from tests.support.http_transport import call, connected, request, server_of
 from tests.support.secured import ADMIN_TOKEN, secured_broker, token_of
 
 CASES = cases.USUAL | cases.UNUSUAL | cases.AMBIGUOUS
@@ -38,18 +38,6 @@ async def outcome(case, cut):
             await stream.send_all(case.data[cut:])
         replies, stays_open = await Conversation(stream).outcome(*case[:2])
     return [(reply.status, reply.body) for reply in replies], stays_open
-
-
-def request(route, *headers, **fields):
-    body = json.dumps(fields).encode()
-    target = b"/api/v1/topics/t/" + route.encode()
-    return cases.post(b"Content-Length: %d" % len(body), *headers, body=body, target=target)
-
-
-async def call(stream, route, *headers, **fields):
-    await stream.send_all(request(route, *headers, **fields))
-    [reply] = await Conversation(stream).replies()
-    return reply
 
 
 @pytest.mark.long
