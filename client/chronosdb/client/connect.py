@@ -79,6 +79,7 @@ async def connect(
         PROTOCOL_VERSION,
         check_text("client_name", client_name or CLIENT_NAME, MAX_CLIENT_NAME_CHARS),
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
+        timeout_ms=round(min(retry.timeout_s * 1000, 2**31)),
     )
     look_up = NODE_NAMES.look_up if stream_factory is open_tcp else unresolved
     # Never correct a clock that the program has supplied itself.

@@ -13,7 +13,7 @@ from chronosdb.node.frontends.http.routes import ENDPOINTS
 from chronosdb.node.runtime.admission import QUEUED_MAX, Admission, Waiter
 from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Overloaded
+from chronosdb.wire.errors import Overloaded, Timeout
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.busy import make_busy
 from tests.support.http_transport import call, connected, request
@@ -63,6 +63,15 @@ async def test_a_publish_that_has_outlasted_the_timeout_is_not_stored(clock):
         make_busy(node.node.admission, 11)
         with pytest.raises(Overloaded, match="more requests than it can serve"):
             await client.publish(event("late"))
+        assert not (await client.get("late")).state
+
+
+async def test_a_shorter_timeout_counts_too(clock):
+    async with topic_broker(clock) as (node, client), node.library(timeout_s=2) as db:
+        make_busy(node.node.admission, 3)
+        with pytest.raises(Timeout):
+            await db.publish("t", b"", message_id="late")
+        await trio.sleep(2)
         assert not (await client.get("late")).state
 
 

@@ -8,7 +8,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS
-from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, Request
+from chronosdb.wire.messages.base import Answer, Count, Message, Millis, Reason, Request
 
 
 class Hello(Message, frozen=True, array_like=True, tag=1):
@@ -22,6 +22,8 @@ class Hello(Message, frozen=True, array_like=True, tag=1):
     #: The id or advertised address of the node that is to serve the connection; empty for the one
     #: that was dialled.
     node: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)] = ""
+    #: How long the client waits for a response. A busy node refuses a publish that is older.
+    timeout_ms: Count = 10_000
 
     def to(self, node: str) -> Hello:
         """Return this message, addressed to `node`."""

@@ -26,20 +26,19 @@ URGENT: Final = frozenset(
     | {m.Credit, m.Idle, m.Starting, m.EndPermits, m.DescribeTopic}
     | {m.DescribeCluster, m.PauseGroup, m.PauseSchedule}
 )
-#: A client's default timeout. A caller with a longer one repeats the refused request.
-_TIMEOUT_S: Final = 10.0
 
 
 @final
 class _Request(Ticket):
-    __slots__ = ("message", "nbytes")
+    __slots__ = ("message", "nbytes", "timeout_s")
 
     message: NewWork
     nbytes: int
+    timeout_s: float
 
     @override
     def has_given_up(self, waited_s: float) -> bool:
-        return waited_s >= _TIMEOUT_S
+        return waited_s >= self.timeout_s
 
 
 @final
@@ -71,6 +70,7 @@ class Backlog:
         request = _Request(cost, self._decided, may_refuse=may_refuse)
         request.message = message
         request.nbytes = nbytes
+        request.timeout_s = self._requests.timeout_s
         self._requests.count_waiting(1, nbytes)
         self._queue.append(request)
         if gate.take(cost):

@@ -73,6 +73,8 @@ class Requests:
         self._relay = relay
         self._send = sink.send
         self._client_name = ""
+        #: How long the client waits for a response; known from the handshake on.
+        self.timeout_s = 0.0
         #: Topics whose leader changes are announced to the client.
         self._followed: set[str] = set()
         #: The total size of the publishes that await a response.
@@ -233,6 +235,7 @@ class Requests:
                         f" {PROTOCOL_VERSION}"
                     )
                 self._client_name = message.client
+                self.timeout_s = message.timeout_ms / 1000
                 await self._greet(message)
 
     def _report_leases(self, message: m.HeldLeases) -> None:
