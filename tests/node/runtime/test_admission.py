@@ -7,6 +7,7 @@ import trio
 
 from chronosdb.node.health.overload import describe_overload
 from chronosdb.node.runtime.admission import ALLOWANCE, QUEUED_MAX, Admission, Ticket
+from chronosdb.node.runtime.timeouts import Timeouts
 from tests.support.busy import make_busy
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -76,6 +77,21 @@ async def test_a_burst_of_patient_callers_is_served_whole(gate):
     calls = await offer(gate, 30, 1, timeout_s=60) + await offer(gate, 0.75, 20, timeout_s=60)
     await trio.sleep(60)
     assert served(calls) == len(calls)
+
+
+async def test_a_few_impatient_callers_get_nobody_refused(gate):
+    calls = await offer(gate, 10, 1, timeout_s=60)
+    await offer(gate, 0.5, STEP_S, timeout_s=1)
+    calls += await offer(gate, 10, 1, timeout_s=60)
+    await trio.sleep(60)
+    assert served(calls) == len(calls)
+
+
+async def test_a_stall_takes_only_one_step_of_a_handshakes_time(autojump_clock):
+    with Timeouts(0.5).move_on_after(10):
+        autojump_clock.jump(60)
+        await trio.sleep_forever()
+    assert trio.current_time() == 64.5
 
 
 async def test_a_light_caller_is_served_beside_a_flood(gate):

@@ -578,7 +578,7 @@ class Node:
             assert self.service is not None
             return Connection(stream, self.service, welcome, options, turns, relay=relay)
 
-        server = Server(connect, config.max_connections, self.admission.gate("native_handshake"))
+        server = Server(connect, config.max_connections, self.admission.handshake_gate("native"))
         relaying.accept(server.serve_relayed)
         return server
 

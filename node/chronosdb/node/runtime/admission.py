@@ -31,19 +31,22 @@ OVERLOADED: Final = "the node has more requests than it can serve; try again lat
 ALLOWANCE: Final = 384
 #: A request costs one more unit for so many bytes.
 UNIT_BYTES: Final = 8192
-HANDSHAKE_COST: Final = 24
+HANDSHAKE_COST: Final = 96
 _DROP_COST: Final = 4
-#: The most work that waits at one gate.
+#: The most work that waits at one gate. A handshake is costly, but takes little memory meanwhile.
 QUEUED_MAX: Final = 65_536
+_QUEUED_HANDSHAKES_MAX: Final = 4096 * HANDSHAKE_COST
 #: The allowance is renewed after so many passes of trio, even if other work is still ready.
 _PASSES_MAX: Final = 8
 #: A caller that leaves sooner than this has not left because of the wait.
 _IMPATIENT_S: Final = 1.0
-#: A gate begins to shed if so many callers give up within a second, and one in `_GONE_SHARE`.
-_GONE_MIN: Final = 3
-_GONE_SHARE: Final = 50
+#: A gate begins to shed if so many callers give up within a second, and one in `_GONE_SHARE` of
+#: those that wait. A few impatient ones must not get the others refused.
+_GONE_MIN: Final = 5
+_GONE_SHARE: Final = 200
 #: A gate that sheds keeps about `_SHORT_S` of work, and refuses what has waited for `_STALE_S`.
 _SHORT_S: Final = 0.25
+_SHORT_MIN: Final = 16
 _STALE_S: Final = 2.0
 #: It stops after this long without a refusal.
 _CALM_S: Final = 2.0
@@ -108,11 +111,15 @@ class Admission:
         self.sources = Counter[tuple[str, str]]()
         self._faded_s = self._renewed_s = 0.0
 
-    def gate(self, name: str) -> Gate:
+    def gate(self, name: str, queued_max: int = QUEUED_MAX) -> Gate:
         """Return the gate that has this name in metrics."""
         if name not in self.gates:
-            self.gates[name] = Gate(self)
+            self.gates[name] = Gate(self, queued_max)
         return self.gates[name]
+
+    def handshake_gate(self, entrance: str) -> Gate:
+        """Return the gate of an entrance's new connections."""
+        return self.gate(f"{entrance}_handshake", _QUEUED_HANDSHAKES_MAX)
 
     def take(self, cost: int) -> bool:
         """Draw on the allowance. If this returns False, the work must go to its gate."""
@@ -166,7 +173,8 @@ class Admission:
 class Gate:
     """The work that waits at one entrance."""
 
-    def __init__(self, admission: Admission) -> None:
+    def __init__(self, admission: Admission, queued_max: int) -> None:
+        self._queued_max = queued_max
         self._admission = admission
         self.take = admission.take
         self.note_source = admission.note_source
@@ -197,7 +205,7 @@ class Gate:
         if not self._room or self.waiting < self._room:
             return False
         is_spared = len(self._lanes.get(lane, ())) < self._room // len(self._lanes)
-        if is_spared and self._queued_cost < 2 * QUEUED_MAX:
+        if is_spared and self._queued_cost < 2 * self._queued_max:
             return False
         self.refused += 1
         return True
@@ -213,7 +221,7 @@ class Gate:
         self._lanes[lane].append(ticket)
         self.waiting += 1
         self._queued_cost += ticket.cost
-        if self._queued_cost > QUEUED_MAX:
+        if self._queued_cost > self._queued_max:
             self._shed(now_s)
 
     def abandon(self, lane: Hashable) -> None:
@@ -270,7 +278,7 @@ class Gate:
         if waited_s >= _IMPATIENT_S and ticket.has_given_up(waited_s):
             self.abandoned += 1
             self._gone += 1
-            if self._gone >= max(_GONE_MIN, self._admitted_before // _GONE_SHARE):
+            if self._gone >= max(_GONE_MIN, self.waiting // _GONE_SHARE):
                 self._shed(now_s)
             return True
         is_stale = bool(self._room) and waited_s >= _STALE_S
@@ -279,7 +287,7 @@ class Gate:
 
     def _shed(self, now_s: float) -> None:
         self._shed_s = self.overloaded_s = now_s
-        self._room = max(ALLOWANCE // HANDSHAKE_COST, int(self._admitted_before * _SHORT_S))
+        self._room = max(_SHORT_MIN, int(self._admitted_before * _SHORT_S))
 
     def _review(self, now_s: float) -> None:
         """Once a second, fit the short queue to the gate's pace, or stop shedding."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final, TypeVar, final
 
 import trio
@@ -42,6 +43,17 @@ class Timeouts:
         """Forget a wait that has ended."""
         self._deadlines.pop(on_timeout, None)
 
+    @contextmanager
+    def move_on_after(self, count: int) -> Iterator[trio.CancelScope]:
+        """Cancel the block after `count` timeouts, each of which begins when the last was noticed."""
+        countdown = _Countdown(self, count)
+        self.start(countdown.step)
+        try:
+            with countdown.scope:
+                yield countdown.scope
+        finally:
+            self.stop(countdown.step)
+
     async def wait(self, submit: Callable[[Callable[[T], None]], None]) -> list[T]:
         """Call `submit` with a callback. Return that callback's argument, or nothing on a timeout."""
         outcome: list[T] = []
@@ -68,3 +80,18 @@ class Timeouts:
                 if deadlines and next(iter(deadlines.values())) <= now_s:
                     deadlines.popitem(last=False)[0]()
         self._now_s = None
+
+
+@final
+class _Countdown:
+    def __init__(self, timeouts: Timeouts, count: int) -> None:
+        self._timeouts = timeouts
+        self._left = count
+        self.scope = trio.CancelScope()
+
+    def step(self) -> None:
+        self._left -= 1
+        if self._left:
+            self._timeouts.start(self.step)
+        else:
+            self.scope.cancel()

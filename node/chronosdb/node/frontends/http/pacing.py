@@ -50,7 +50,7 @@ class Pacing:
     def __init__(self, admission: Admission, counts: RequestCounts, headers: Headers) -> None:
         """Refusals carry `headers`."""
         self.requests = admission.gate("http")
-        self.handshakes = admission.gate("https_handshake")
+        self.handshakes = admission.handshake_gate("https")
         self._counts = counts
         self._refusal = _encode_refusal(headers)
         self._last_refusal = _encode_refusal(headers | {b"connection": b"close"})

@@ -24,6 +24,8 @@ from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_S: Final = 5.0
+#: That time passes in steps, so that a stall of the node costs a client only one of them.
+_HANDSHAKE_STEPS: Final = 10
 _ACCEPT_PAUSE_S: Final = 0.1
 #: Eight times the limit on requests in progress.
 _CONNECTIONS_MAX: Final = 32_768
@@ -56,6 +58,7 @@ class Server:
         self._tls = tls
         self._hand_over = hand_over
         self._connections = 0
+        self._steps = Timeouts(_HANDSHAKE_S / _HANDSHAKE_STEPS)
 
     async def listen(
         self, address: str, task_status: trio.TaskStatus[str] = trio.TASK_STATUS_IGNORED
@@ -138,7 +141,7 @@ class Server:
         if self._pacing and not await self._pacing.handshakes.admit_connection(transport):
             return
         async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:
-            with trio.move_on_after(_HANDSHAKE_S) as timeout:
+            with self._steps.move_on_after(_HANDSHAKE_STEPS) as timeout:
                 is_encrypted = isinstance(await stream.handshake(), TlsStream)
             if not timeout.cancelled_caught:
                 await self.serve(stream, "https" if is_encrypted else "http")

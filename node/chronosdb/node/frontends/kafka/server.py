@@ -26,7 +26,7 @@ class KafkaServer:
         self._env = env
         self._agenda = agenda
         self._apis = declare_apis()
-        self._gate = env.admission.gate("kafka_handshake")
+        self._gate = env.admission.handshake_gate("kafka")
         self.connections = 0
 
     async def run(self, listeners: Listeners) -> None:
