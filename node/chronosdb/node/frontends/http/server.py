@@ -17,6 +17,7 @@ from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import address_in_errors
+from chronosdb.node.runtime.socket_passing import peek
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
@@ -138,8 +139,13 @@ class Server:
             stream.close()
 
     async def _serve_tls(self, transport: TcpStream, tls: Acceptor) -> None:
-        if self._pacing and not await self._pacing.handshakes.admit_connection(transport):
-            return
+        if self._pacing is not None:
+            # The work comes with the client's first message, so its turn must not come earlier.
+            if not transport.has_input():
+                await peek(transport, 1, _HANDSHAKE_S)
+            gate = self._pacing.handshakes
+            if not (transport.has_input() and await gate.admit_connection(transport)):
+                return
         async with AcceptedStream(transport, tls, _TLS_REQUIRED) as stream:
             with self._steps.move_on_after(_HANDSHAKE_STEPS) as timeout:
                 is_encrypted = isinstance(await stream.handshake(), TlsStream)
