@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import tempfile
+import time
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
@@ -14,10 +15,12 @@ from chronosdb.node.configuration.origins import ORIGINS, SUBNETS
 from chronosdb.testing import LocalNode
 from tests.costs.operations.meter import Cost, Meter, http_cost
 from tests.costs.operations.rows import MANY, ROWS
-from tests.costs.operations.sites import SHAPES, hook_url, site
+from tests.costs.operations.sites import SHAPES, T, hook_url, site
 
 #: A call may have to fill a cache first. Its cost is the least of some tries.
 _TRIES = 4
+#: The requests of a count by key that asks only one partition.
+_FILTERED_REQUESTS = 4
 _NET = "127.0.0.1/32"
 #: The times after which a client makes a request of its own accord, or gives one up.
 _TIMERS = (
@@ -44,6 +47,13 @@ def names_of(shape):
     return [name for name in ROWS if name in MANY or SHAPES[shape].ids == 1]
 
 
+def _await_key_filters(own, meter):
+    """A partition builds its filter of keys in the background, after a search that found nothing."""
+    deadline_s = time.monotonic() + 60
+    while meter.cost(lambda: own.db.count_pending(T, key="absent")).requests > _FILTERED_REQUESTS:
+        assert time.monotonic() < deadline_s, "some partitions have built no filter of their keys"
+
+
 @contextmanager
 def counting(shape):
     """Yield a function that returns the cost of a row. It tries no more once that is `expected`."""
@@ -60,6 +70,7 @@ def counting(shape):
             SHAPES[shape], measured=meter.address, direct=node.address, url=node.url, hook=hook
         ) as own,
     ):
+        _await_key_filters(own, meter)
 
         def cost(name, expected=None):
             costs = []
