@@ -11,6 +11,7 @@ from bench.pieces import (
     drain,
     failover,
     machines,
+    overload,
     pending,
     production,
     replication,
@@ -27,6 +28,7 @@ def pieces() -> list[Piece]:
         _only(drain.piece(), "scattered, batches, 1,200,000", "scattered, batches, 12,400,000"),
         pending.piece(),
         failover.piece(),
+        overload.piece(),
         replace(compaction.piece(), runs=1),
     ]
 
