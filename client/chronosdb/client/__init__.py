@@ -36,8 +36,8 @@ from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
 from chronosdb.client.worker.handler_thread import shared_threads
-from chronosdb.client.worker.patience import StartPatience
 from chronosdb.client.worker.signals import on_signals
+from chronosdb.client.worker.startup_retry import StartupRetry
 from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
 from chronosdb.common.bulk import CancelPeriod
@@ -134,7 +134,7 @@ __all__ = [
     "Seams",
     "Sent",
     "SplitStatus",
-    "StartPatience",
+    "StartupRetry",
     "StoredEvent",
     "Story",
     "StreamFactory",

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from chronosdb.client import AuthError, ChronosError, Overloaded, StartPatience, connect
+from chronosdb.client import AuthError, ChronosError, Overloaded, StartupRetry, connect
 from chronosdb.wire import messages as m
 from tests.client.fake_node import fails_with, node_and_client, running_node, stays_silent
 from tests.client.worker.support import worker_of
@@ -52,4 +52,4 @@ async def test_only_a_port_that_accepts_counts_as_busy(port):
         with pytest.raises(ChronosError) as raised:
             async with connect("node", stream_factory=dial):
                 pass
-    assert StartPatience(trio.current_time).covers(raised.value) == (port == "accepts")
+    assert StartupRetry(trio.current_time).should_retry(raised.value) == (port == "accepts")

@@ -28,9 +28,9 @@ from chronosdb.client.worker.consumer import Consumer, WorkerStuck
 from chronosdb.client.worker.demand import Demand
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
-from chronosdb.client.worker.patience import StartPatience
 from chronosdb.client.worker.signature import is_async
 from chronosdb.client.worker.slot import UNWIND_S, Slot
+from chronosdb.client.worker.startup_retry import StartupRetry
 from chronosdb.client.worker.turns import HandlerLane, Seat, Turns
 from chronosdb.wire.errors import ChronosError
 
@@ -133,7 +133,7 @@ class Supervisor:
         with self._outer_scope:
             if self._on_asyncio and not await internals.are_usable():
                 self._scope_type = PlainScope
-            await self._run_patiently(handlers)
+            await self._run_with_startup_retry(handlers)
         if self._outer_scope.cancelled_caught:
             log.warning("no node answered in the grace period: events may be delivered again")
         if self._error is not None:
@@ -145,15 +145,15 @@ class Supervisor:
             )
         log.info("stopped")
 
-    async def _run_patiently(self, handlers: Sequence[Handler]) -> None:
+    async def _run_with_startup_retry(self, handlers: Sequence[Handler]) -> None:
         """Start again while a node is too busy. Leaving the other groups frees their events."""
-        patience = StartPatience(self._now)
+        startup = StartupRetry(self._now)
         retry = self._db._cluster.retry  # noqa: SLF001 - not public
         for delay_s in retry.delays_s():
             try:
                 await self._join_and_consume(handlers)
             except ChronosError as error:
-                if self.ready.is_set() or not patience.covers(error):
+                if self.ready.is_set() or not startup.should_retry(error):
                     raise
                 retry.check_loop()
                 log.warning("waiting to start: %r", str(error))

@@ -50,7 +50,7 @@ _HANDSHAKE_S: Final = 3.0
 _PING_S: Final = 1.0
 _PING_TIMEOUT_S: Final = 3.5
 #: Those of a bulk connection are this many times as long. A full link can starve it for seconds.
-_BULK_PATIENCE: Final = 3
+_BULK_PING_FACTOR: Final = 3
 #: A larger call takes the bulk connection.
 SMALL_CALL_BYTES: Final = 4096
 _BACKOFF_MIN_S: Final = 0.05
@@ -87,13 +87,13 @@ class _Opened(NamedTuple):
     keys: Keys
 
     def start(
-        self, nursery: trio.Nursery, on_answer: Callable[[], None], patience: int = 1
+        self, nursery: trio.Nursery, on_answer: Callable[[], None], ping_factor: int = 1
     ) -> SendQueue:
         """Start the tasks that write to the connection and watch it, and return its queue."""
         outgoing = SendQueue(self.stream, Sealer(self.keys.dialler))
-        nursery.start_soon(_ping, outgoing, patience * _PING_S)
+        nursery.start_soon(_ping, outgoing, ping_factor * _PING_S)
         nursery.start_soon(outgoing.pump)
-        nursery.start_soon(_watch, self, patience * _PING_TIMEOUT_S, on_answer)
+        nursery.start_soon(_watch, self, ping_factor * _PING_TIMEOUT_S, on_answer)
         return outgoing
 
 
@@ -275,7 +275,9 @@ class Link:
             async with trio.open_nursery() as nursery:
                 self._outgoing = main.start(nursery, self._answered)
                 self._bulk = (
-                    bulk.start(nursery, self._answered, _BULK_PATIENCE) if bulk else self._outgoing
+                    bulk.start(nursery, self._answered, _BULK_PING_FACTOR)
+                    if bulk
+                    else self._outgoing
                 )
                 self._context.on_up(self._peer)
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:

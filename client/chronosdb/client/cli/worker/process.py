@@ -25,8 +25,8 @@ from chronosdb.client.cli.output import json_line
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.log import worker_log as log
 from chronosdb.client.runtime.log_queue import print_error, stderr_handler
-from chronosdb.client.worker.patience import StartPatience
 from chronosdb.client.worker.signals import TERMINATION, on_signals
+from chronosdb.client.worker.startup_retry import StartupRetry
 from chronosdb.wire.text import printable
 from chronosdb.wire.times import format_time
 
@@ -79,7 +79,7 @@ class WorkerProcess:
     def run(self) -> None:
         """Handle events until stopped. Raises ChronosError or Failure."""
         deadline_s = time.monotonic() + self._options.wait_s
-        patience = StartPatience(time.monotonic)
+        startup = StartupRetry(time.monotonic)
         reported = ""
         with on_signals(STOP_SIGNALS, self.on_signal, replace=True):
             while not self._urgency:
@@ -88,7 +88,7 @@ class WorkerProcess:
                 except ChronosError as error:
                     transient = error.retryable or error.code == "not_found"
                     may_wait = transient and time.monotonic() < deadline_s
-                    if self.started or not (may_wait or patience.covers(error)):
+                    if self.started or not (may_wait or startup.should_retry(error)):
                         raise
                     if reported != error.code:
                         reported = error.code

@@ -28,7 +28,7 @@ from chronosdb.client import (
     Client,
     NotFound,
     Seams,
-    StartPatience,
+    StartupRetry,
     Worker,
     WorkerStuck,
     connect,
@@ -229,7 +229,7 @@ def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
         raise CommandError(f"--wait must be from 0 to {_WAIT_MAX_S} seconds, not {wait_s:g}")
     now_ms = Seams().now_ms
     deadline_ms = now_ms() + wait_s * 1000
-    patience = StartPatience(lambda: now_ms() / 1000)
+    startup = StartupRetry(lambda: now_ms() / 1000)
     reported = None
     with on_signals(_STOP_SIGNALS, sys.exit, replace=True) if wait_s else nullcontext():
         while True:
@@ -237,7 +237,7 @@ def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
                 return prepare()
             except (ChronosError, OperationalError, TimeoutError, NotMigrated) as error:
                 may_pass = isinstance(error, NotFound) or getattr(error, "retryable", True)
-                if not ((may_pass and now_ms() < deadline_ms) or patience.covers(error)):
+                if not ((may_pass and now_ms() < deadline_ms) or startup.should_retry(error)):
                     raise
                 if reported is not type(error):
                     reported = type(error)

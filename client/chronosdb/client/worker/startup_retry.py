@@ -11,14 +11,14 @@ from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 BUSY_WAIT_S: Final = 300.0
 
 
-class StartPatience:
+class StartupRetry:
     """The five minutes for which a starting worker waits for a busy node, by the clock `now_s`."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._ends_s = now_s() + BUSY_WAIT_S
 
-    def covers(self, error: Exception) -> bool:
+    def should_retry(self, error: Exception) -> bool:
         """Tell whether an error comes from a busy node, and there is time left to try again."""
         if not (isinstance(error, ChronosError) and error.retryable):
             return False
