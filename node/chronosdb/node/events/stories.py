@@ -51,8 +51,10 @@ from chronosdb.wire.messages import REDRIVE_GROUP
 _RETRIED_LETTERS_MAX: Final = 32
 #: The groups that a story goes through before other tasks get a turn.
 _STEP_GROUPS: Final = 256
-#: Retries made due by one request, which is one record.
-_RETRY_ROWS: Final = 4096
+#: Retries made due by one request, which is one record and one step of heavy work.
+_STEP_RETRIES: Final = 512
+#: Retries read at once in a search for their ids.
+_SEARCH_RETRIES: Final = 4096
 _LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
 
 
@@ -211,11 +213,13 @@ class Stories:
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]
         positions += await _unindexed_retries(leader, group, request.ids or ())
+        if request.ids is None:
+            await leader.give_way()
         if group not in leader.groups:
             return m.RetriedNow(NO_REQUEST, 0, None)
         if request.ids is None:
-            rows = next_retries(leader, group, request.position, _RETRY_ROWS).copy()
-            following = int(rows["position"][-1]) + 1 if len(rows) == _RETRY_ROWS else None
+            rows = next_retries(leader, group, request.position, _STEP_RETRIES).copy()
+            following = int(rows["position"][-1]) + 1 if len(rows) == _STEP_RETRIES else None
         else:
             rows = _retries_at(leader, group, {at for at in positions if at is not None})
         return m.RetriedNow(NO_REQUEST, await self._make_due(leader, group, rows), following)
@@ -321,7 +325,7 @@ async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]
     found: list[int] = []
     start = 0
     while group in leader.groups:
-        positions = next_retries(leader, group, start, _RETRY_ROWS)["position"].tolist()
+        positions = next_retries(leader, group, start, _SEARCH_RETRIES)["position"].tolist()
         if not positions:
             break
         runs = list(_positions(positions))

@@ -35,6 +35,8 @@ from chronosdb.wire.routing import Outcome, is_named_by
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
 _PAGE_POSITIONS: Final = 8192
+#: The runs of positions, or the retries, that one step withdraws, times the number of groups.
+_STEP_RUNS: Final = 768
 #: How long a stop waits for dead letters that were already being stored, and how often it looks.
 _LETTERS_S: Final = 2.0
 _LETTERS_POLL_S: Final = 0.02
@@ -227,13 +229,20 @@ class Withdrawer:
         if positions is None:
             positions, stop = await selecting.by_scan(leader, wanted, start, min(start + size, end))
         count = 0
-        if positions:
-            retries = isinstance(request, m.WithdrawRetriesWhere)
-            user = request.user if isinstance(request, m.WithdrawRunningWhere) else None
-            plan = await self._withdraw(
-                leader, positions, {}, retries=retries, dry_run=request.dry_run, stopped_by=user
-            )
-            count = len(RunSet(run for runs in _changed(leader, plan) for run in runs))
+        retries = isinstance(request, m.WithdrawRetriesWhere)
+        user = request.user if isinstance(request, m.WithdrawRunningWhere) else None
+        for step in _steps(leader, positions, each_position=retries):
+            await leader.give_way()
+            try:
+                plan = await self._withdraw(
+                    leader, step, {}, retries=retries, dry_run=request.dry_run, stopped_by=user
+                )
+            except Overloaded:
+                if not count:
+                    raise
+                stop, _ = next(iter(step))  # The caller gets the count, and then the error.
+                break
+            count += len(RunSet(run for runs in _changed(leader, plan) for run in runs))
         stop = id_history.first_unsettled(leader, stop)
         return m.WithdrawnWhere(NO_REQUEST, count, (True, stop, end) if stop < end else None)
 
@@ -405,6 +414,25 @@ def _cancel_all(
 
 def _page_size(leader: Partition) -> int:
     return max(1, _PAGE_POSITIONS // (1 + len(leader.groups)))
+
+
+def _steps(leader: Partition, positions: RunSet, *, each_position: bool) -> Iterator[RunSet]:
+    """Split positions into steps of heavy work, whose cost follows their runs or each position."""
+    size = max(1, _STEP_RUNS // (1 + len(leader.groups)))
+    step = RunSet()
+    cost = 0
+    for start, stop in positions:
+        for first in range(start, stop, size if each_position else stop - start):
+            end = min(first + size, stop) if each_position else stop
+            added = end - first if each_position else 1
+            if cost + added > size:
+                yield step
+                step = RunSet()
+                cost = 0
+            step.add(first, end)
+            cost += added
+    if step:
+        yield step
 
 
 def _nearby(leader: Partition, positions: Iterable[int]) -> Iterator[RunSet]:
