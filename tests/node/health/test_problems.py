@@ -165,13 +165,24 @@ async def test_a_disk_fills(clock, topic, filling):
             assert list(await problems(node)) == expected
 
 
-@pytest.mark.parametrize(("free", "severity"), [(MIB // 2, "notice"), (MIB // 4, "warning")])
-async def test_a_disk_fills_despite_a_retention(clock, free, severity):
+@pytest.mark.parametrize(
+    ("frees", "severity"),
+    [
+        ([MIB, MIB // 2], "notice"),
+        ([MIB // 4], "notice"),
+        ([MIB // 4, MIB, MIB // 4], "notice"),
+        ([MIB, MIB // 4], "warning"),
+    ],
+)
+async def test_with_a_retention_only_a_disk_that_is_running_out_is_a_problem(
+    clock, frees, severity
+):
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=MIB // 8) as (node, client):
         await client.publish(event("a", None, b"x" * 2 * MIB))
-        leave_free(node, free)
         async with node.library() as db:
-            status = await db.cluster.status()
+            for free in frees:
+                leave_free(node, free)
+                status = await db.cluster.status()
         [found] = [*status.problems, *status.notices]
         assert found.kind == "disk_filling"
         assert found.severity == severity

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
+import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.opener import PartitionOpener
@@ -28,6 +29,28 @@ from chronosdb.wire.units import format_bytes
 _FILLING_SHARE: Final = 0.8
 #: A partition is stalled once one write group has taken this long.
 _STALLED_S: Final = 10.0
+#: How far a `_Forecast` looks back and ahead, and the least time between its samples.
+_FORECAST_S: Final = 900.0
+_SAMPLE_S: Final = 10.0
+
+
+class _Forecast:
+    """Follows the least free space so far, which stops falling once retention keeps up."""
+
+    def __init__(self) -> None:
+        self._least = 2**63
+        self._samples: deque[tuple[float, int]] = deque()
+
+    def runs_out(self, left: int) -> bool:
+        """Note the bytes that are left, and tell whether as many were lost in the last period."""
+        now_s = trio.current_time()
+        samples = self._samples
+        self._least = min(self._least, left)
+        while samples and samples[0][0] < now_s - _FORECAST_S:
+            samples.popleft()
+        if not samples or samples[-1][0] <= now_s - _SAMPLE_S:
+            samples.append((now_s, self._least))
+        return samples[0][1] - self._least >= left
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +65,7 @@ class StorageCheck:
     partition_manager: PartitionManager
     #: The topic and size of each log on this node, followers included.
     log_sizes: Callable[[], Iterable[tuple[str, int]]]
+    _forecast: _Forecast = field(default_factory=_Forecast, init=False)
 
     async def __call__(self) -> list[Problem]:
         """Return this node's current disk problems."""
@@ -102,6 +126,7 @@ class StorageCheck:
             return [ProblemKind.DISK_FULL.problem(message + _largest(sizes))]
         used = sizes.total()
         left = free - reserve
+        runs_out = self._forecast.runs_out(left)
         if left > reserve and used < _FILLING_SHARE * (used + left):
             return []
         unlimited = [topic for topic, _ in sizes.most_common() if self._is_unlimited(topic)]
@@ -112,8 +137,8 @@ class StorageCheck:
             f"the disk is filling: logs take {format_bytes(used)}, {format_bytes(left)} are left, and"
             f" {remedy}, or enlarge the volume{_largest(sizes)}"
         )
-        # With retentions, the logs may have reached their steady size.
-        is_urgent = unlimited or (used and left <= reserve)
+        # With retentions, the logs may have reached their steady size, which fails no health check.
+        is_urgent = unlimited or (used and left <= reserve and runs_out)
         return [problem if is_urgent else replace(problem, severity=NOTICE)]
 
     def _blocked_retention(self) -> list[Problem]:
