@@ -6,21 +6,19 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import TypeVar
 
 import anyio
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.runtime.errors import to_error, to_failed
+from chronosdb.common.bulk import FEW_PARTITIONS, may_hold
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound
 
 T = TypeVar("T")
-
-#: Asking this many partitions costs no more than locating a key first.
-_FEW_PARTITIONS: Final = 4
 
 
 @dataclass(slots=True)
@@ -109,13 +107,13 @@ class Topics:
 
     async def holding(self, name: str, key: bytes | None, partitions: range) -> Sequence[int]:
         """Return those of a topic's last `partitions` that may have a key, and always its home."""
-        if key and len(partitions) > _FEW_PARTITIONS and self._cluster.supports(m.LocateKey):
+        if key and len(partitions) > FEW_PARTITIONS and self._cluster.supports(m.LocateKey):
             home = partition_for(key, b"", partitions.stop)
             request = m.LocateKey(0, name, key, partitions.stop)
             # That leader may be too old, or not know the topic yet.
             with suppress(Conflict, NotFound):
                 reply = await self._cluster.call(request, Partition(name, home))
-                return sorted(set(partitions) - (set(reply.absent) - {home}))
+                return may_hold(key, partitions, reply.absent)
         return partitions
 
     async def recount(self, name: str, partitions: int) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from types import EllipsisType
@@ -17,11 +17,14 @@ import msgspec
 from msgspec.structs import asdict
 
 from chronosdb.wire import messages as m
+from chronosdb.wire import partition_for
 from chronosdb.wire.errors import Conflict, InvalidArgument
 from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
 
 Overdue: TypeAlias = Literal["deliver", "skip"]
 OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
+#: Asking this many partitions costs no more than locating a key first.
+FEW_PARTITIONS: Final = 4
 
 
 #: Sends a request to its partition's leader, and returns the response.
@@ -96,6 +99,11 @@ class CancelPeriod:
             since_ms = reply.now_ms - int(elapsed_s * 1000) - 1
             self.since_ms = min(since_ms, self.since_ms or since_ms)
             self.until_ms = max(reply.now_ms + 1, self.until_ms)
+
+
+def may_hold(key: bytes, partitions: range, absent: Iterable[int]) -> list[int]:
+    """Return those of a topic's last `partitions` that are not `absent`, and the key's home."""
+    return sorted(set(partitions) - (set(absent) - {partition_for(key, b"", partitions.stop)}))
 
 
 def check_cancel_id(cancel_id: object) -> str:

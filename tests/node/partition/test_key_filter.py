@@ -12,6 +12,7 @@ from chronosdb.node.partition.views.key_filter import KeyFilter
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from tests.node.partition.support import FAR_MS, HOW, NODE, reopen, state
+from tests.support.http_api import Api
 from tests.support.in_process import START_MS, broker
 from tests.support.secured import ADMIN_TOKEN, require_login
 
@@ -111,6 +112,24 @@ async def test_only_the_partitions_with_the_key_are_asked(nodes, calls):
         assert len([one async for one in db.pending("t", key="k7")]) == 2
         await nodes[topic.leaders[elsewhere]].kill()
         assert await db.cancel_where("t", key="k7") == 2
+
+
+@pytest.mark.long
+async def test_http_asks_only_the_partitions_with_the_key(node, db, calls):
+    await db.create_topic("wide", 12)
+    await fill(db, "wide", range(50))
+    await build_filters(db, "wide")
+    elsewhere = (partition_for(b"k7", b"", 12) + 1) % 12
+    batch = memoryview(encode_batch([Row(b"placed", FAR_MS, b"k7", b"", b"")]))
+    await db._cluster.call(m.Publish(0, "wide", elsewhere, batch))
+    api = Api(node)
+    searches = calls("with_key")
+    assert (await api.get("/topics/wide/count", key="k7"))["count"] == 2
+    assert len(searches) == 2
+    assert len(await api.pages("/topics/wide/events", key="k7", limit=1)) == 2
+    assert (await api.post("/topics/wide/reschedule", key="k7", after="1d"))["count"] == 2
+    assert (await api.post("/topics/wide/cancel", key="k7", queued=True))["count"] == 2
+    assert len({search[0] for search in searches}) == 2
 
 
 @pytest.mark.parametrize(("grant", "absent"), [("read:t", [0]), ("publish:t", [])])

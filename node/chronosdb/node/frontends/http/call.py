@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, ParamSpec, TypeVar
 
 import trio
 
+from chronosdb.common.bulk import FEW_PARTITIONS, may_hold
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.backoff import Backoff
@@ -66,6 +67,14 @@ class Call:
         self.partition_count = 0
         await self._count()
         return range(self.partition_count)
+
+    async def holding(self, key: bytes | None, partitions: Sequence[int]) -> Sequence[int]:
+        """Return those of the topic's `partitions` that may have a key, and always its home."""
+        count = self.partition_count
+        if not key or not FEW_PARTITIONS < len(partitions) == count:
+            return partitions
+        absent = await self.retry(self.session.locate_key, self._topic, key, count)
+        return may_hold(key, range(count), absent)
 
     async def was_split(self) -> bool:
         """Update `partition_count`, and tell whether a split has changed it."""

@@ -75,9 +75,11 @@ class Listing(Generic[Place]):
         read: Callable[[int, Place | None], Awaitable[Chunk[Place, T]]],
         cursor: str,
         limit: int,
+        *,
+        key: bytes | None = None,
     ) -> tuple[list[T], str | None]:
         """Return up to `limit` events in order, and the cursor of the next page if there is one."""
-        places = self._decode(cursor, partitions, call.partition_count)
+        places = await self._places(call, cursor, partitions, key)
         count = call.partition_count
         while True:
             events, rest = await self._merge(call, dict(places), read, limit)
@@ -136,9 +138,11 @@ class Listing(Generic[Place]):
         partitions: Sequence[int],
         step: Callable[[int, Place | None], Awaitable[Place | None]],
         cursor: str,
+        *,
+        key: bytes | None = None,
     ) -> str | None:
         """Repeat `step` on each partition until it returns None. Return a cursor if time runs out."""
-        places = self._decode(cursor, partitions, call.partition_count)
+        places = await self._places(call, cursor, partitions, key)
         first = True
 
         async def finish(partition: int) -> None:
@@ -159,11 +163,17 @@ class Listing(Generic[Place]):
             new = _inherited(began, count, call.partition_count)
             places = {index: place for index, place in new.items() if index >= count} | places
 
+    async def _places(
+        self, call: Call, cursor: str, partitions: Sequence[int], key: bytes | None
+    ) -> dict[int, Place | None]:
+        """Return the resume points. A listing of one `key` skips the partitions that lack it."""
+        if cursor:
+            return self._decode(cursor, partitions, call.partition_count)
+        return dict.fromkeys(await call.holding(key, partitions))
+
     def _decode(
         self, cursor: str, partitions: Sequence[int], count: int
     ) -> dict[int, Place | None]:
-        if not cursor:
-            return dict.fromkeys(partitions)
         try:
             places: dict[int, Place | None] = self._decoder.decode(urlsafe_b64decode(cursor + "=="))
         except (*UNREADABLE, ValueError):

@@ -1,6 +1,6 @@
 """Endpoints that list, count and change pending events by time range and key.
 
-Every partition is asked, even for one key; see `chronosdb.wire.routing`.
+A key can be in any partition, so all that may have it are asked; see `chronosdb.wire.routing`.
 """
 
 from __future__ import annotations
@@ -169,7 +169,10 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
             chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
         return chunk
 
-    return EventPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+    key = query.raw_key()
+    return EventPage(
+        *await _LISTING.page(call, partitions, read, query.cursor, query.limit, key=key)
+    )
 
 
 @routes.get("/topics/{topic}/count")
@@ -182,7 +185,8 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
         return (await call.session.on_leader(m.CountPending(0, topic, partition, *criteria))).count
 
     while True:
-        counts = await each(partitions, lambda partition: call.retry(count, partition))
+        asked = await call.holding(query.raw_key(), partitions)
+        counts = await each(asked, lambda partition: call.retry(count, partition))
         if not await call.was_split():
             return Count(sum(counts))
         partitions = range(call.partition_count)
@@ -218,7 +222,7 @@ async def _cancel(
     period = CancelPeriod()
     count, cursor = await bulk.cancel(
         call.session.on_leader,
-        partial(listing.walk, call, partitions, cursor=body.cursor),
+        partial(listing.walk, call, partitions, cursor=body.cursor, key=body.raw_key()),
         _filter(call, topic, body),
         queued=queued,
         retries=retries,
@@ -297,7 +301,7 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
         result.skipped += done.skipped
         return done.next or ((target, 0) if is_before else None)
 
-    result.stop_at(await _LISTING.walk(call, partitions, move, body.cursor))
+    result.stop_at(await _LISTING.walk(call, partitions, move, body.cursor, key=body.raw_key()))
     return result
 
 
