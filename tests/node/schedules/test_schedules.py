@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.broker import start_order
 from chronosdb.node.broker.broker import Broker as NodeBroker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
@@ -75,8 +76,13 @@ async def test_a_crash_repeats_and_loses_nothing(one, moment_ms: int) -> None:
 
 @pytest.mark.parametrize("window_ms", [0, 7 * DAY_MS])
 @pytest.mark.parametrize("away_ms", [SECOND_MS, 8 * DAY_MS])
+@pytest.mark.parametrize("is_deferred", [False, True])
 async def test_an_unrecorded_occurrence_is_not_stored_again(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch, away_ms: int, window_ms: int
+    clock: MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    away_ms: int,
+    window_ms: int,
+    is_deferred: bool,
 ) -> None:
     """The node crashes after the publish but before recording progress in the metadata."""
     submit = Metadata.submit
@@ -91,6 +97,9 @@ async def test_an_unrecorded_occurrence_is_not_stored_again(
         monkeypatch.setattr(Metadata, "submit", hang_on_progress)
         got = await one.receive_for(MINUTE_MS)
         monkeypatch.undo()
+        if is_deferred:
+            monkeypatch.setattr(start_order, "FEW_PARTITIONS", 0)
+            one.node.threads.delay_s = lambda: 0.01
         await one.crash_and_restart(away_ms)
         got += await one.receive_for(3 * MINUTE_MS)
         assert occurrences(got) == [START_MS + MINUTE_MS, START_MS + 2 * MINUTE_MS]

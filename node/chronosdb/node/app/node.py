@@ -185,7 +185,7 @@ class Node:
         #: The client operations; None until startup has built them.
         self.service: Service | None = None
         self.relay: ConnectionRelay | None = None
-        #: Whether startup has finished, so that a stop must be graceful.
+        #: Whether the node takes requests, so that a stop must be graceful.
         self._serving = False
 
     def stop(self) -> None:
@@ -310,21 +310,35 @@ class Node:
             await mode.start_heartbeats()
             await self._track_clock(nursery)
             nursery.start_soon(scheduler.run)
-            nursery.start_soon(splitting.run)
-            nursery.start_soon(backend.splits.run)
             nursery.start_soon(mode.run_services, backend.consumers)
-            nursery.start_soon(scrubber.run)
             nursery.start_soon(_run_server, server, self.tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service, opener.loop.senders)
             self._webhooks.start(nursery, self.service)
-            self._report_ready(identity, mode, backend.consumers)
+            self._begin_serving(identity, mode, backend.consumers)
             # A cluster's node exits instead, so that the others take over.
             mode.metadata.waits_for_space = mode.is_standalone
-            logger.info("node %s serves on %s", identity.node_id, bound)
-            task_status.started(StartedNode(identity, bound, self._http_address))
+            if not mode.partition_manager.deferred() or await self._has_opened_all(broker):
+                for task in (splitting.run, backend.splits.run, scrubber.run):
+                    nursery.start_soon(task)
+                self._health.ready = True
+                logger.info("node %s serves on %s", identity.node_id, bound)
+                task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
             await self._shut_down(mode, backend, opener, server, drained=drained, ended=ended)
             nursery.cancel_scope.cancel()
+
+    async def _has_opened_all(self, broker: Broker) -> bool:
+        """Wait until every stored partition is open. Return False if the node is stopped first."""
+
+        async def give_up() -> None:
+            await self._stop.wait()
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(give_up)
+            await broker.wait_for_deferred()
+            nursery.cancel_scope.cancel()
+        return not self._stop.is_set()
 
     async def _shut_down(
         self,
@@ -372,7 +386,7 @@ class Node:
         users = backend.accounts, backend.metadata
         overview.add_check(partial(token_notices, *users, self._env.clock, identity.node_id))
 
-    def _report_ready(self, identity: Identity, mode: NodeMode, consumers: Consumers) -> None:
+    def _begin_serving(self, identity: Identity, mode: NodeMode, consumers: Consumers) -> None:
         def disk_fault() -> str:
             if self._env.disk_watch.is_stalled():
                 return "DISK STALLED"
@@ -384,7 +398,7 @@ class Node:
         self._health.in_sync = lambda: (
             mode.metadata.view.is_in_sync(identity.node_id) and not mode.is_rebuilding()
         )
-        self._serving = self._health.ready = True
+        self._serving = True
 
     async def _run_history(self, mode: NodeMode, backend: Backend) -> None:
         """Keep the last hour's activity, if an HTTP port of this node or another can show it."""

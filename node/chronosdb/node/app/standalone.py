@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import trio
 
@@ -15,6 +16,7 @@ from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.owners import StandaloneOwners
 from chronosdb.node.health.overview import LocalStatus, Overview
+from chronosdb.node.health.replicas import deferred_partitions
 from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.integrity.monitor import QuarantineMonitor
 from chronosdb.node.integrity.standalone import StandaloneGuard
@@ -74,6 +76,7 @@ class StandaloneMode:
             one_machine=True,
         )
         overview.add_check(self._storage)
+        overview.add_check(partial(deferred_partitions, self.partition_manager))
         overview.add_check(self._quarantine.problems)
         return Administration(overview, operations=None, finalizer=self._finalizer)
 

@@ -218,10 +218,21 @@ class Broker:
         """Return the topic's partitions that have never held anything, and so are not open.
 
         No other partition that is not served may be taken for empty (guarantee I35). A standalone
-        node opens all that have a log before it serves, and closes them only for a split.
+        node opens or defers all that have a log before it serves, and closes them only for a split.
         """
         info = self._metadata.view.topics.get(topic)
-        return () if info is None or info.past_splits else self.unopened(topic, index)
+        if info is None or info.past_splits:
+            return ()
+        deferred = self._partition_manager.deferred()
+        return [each for each in self.unopened(topic, index) if (info.id, each) not in deferred]
+
+    async def wait_for_deferred(self) -> None:
+        """Wait until the start has opened every stored partition, as a view of all topics needs.
+
+        Raises:
+            Overloaded: the node is stopping.
+        """
+        await self._partition_manager.wait_for_deferred()
 
     async def ensure_open(self, topic: str, index: int | None = None) -> None:
         """Open all of a topic's partitions, or only partition `index`, unless already open.
@@ -536,6 +547,12 @@ class Broker:
 
     async def _delete_topic(self, info: TopicInfo) -> None:
         async with self._changing.exclusive(info.name):
+            manager = self._partition_manager
+            # Only an open partition is removed, and none may be opening meanwhile.
+            deferred = [i for i in range(info.partitions) if (info.id, i) in manager.deferred()]
+            await manager.ensure_open(info, deferred)
+            if any((info.id, index) in manager.deferred() for index in deferred):
+                raise Overloaded("the node is stopping; try again soon")
             await self._metadata.change(DeleteTopic(info.name, info.id))
             with trio.move_on_after(_REMOVAL_WAIT_S):
                 await self._partition_manager.deleted(info)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -43,7 +43,7 @@ class PartitionManager(Protocol):
     hooks: PartitionHooks
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Host partitions until stopped; signal startup once the existing ones are open."""
+        """Host partitions until stopped; signal startup once all but the `deferred` are open."""
         ...
 
     def stop(self) -> None:
@@ -91,6 +91,14 @@ class PartitionManager(Protocol):
 
     def unopened(self, info: TopicInfo, index: int | None = None, /) -> Sequence[int]:
         """Return the topic's partitions that are not open yet. `index` limits the check to one."""
+        ...
+
+    def deferred(self) -> Collection[tuple[int, int]]:
+        """Return the topic id and index of each stored partition that the start has yet to open."""
+        ...
+
+    async def wait_for_deferred(self) -> None:
+        """Wait until no partition is `deferred`. Raises Overloaded if the node stops first."""
         ...
 
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:

@@ -8,7 +8,7 @@ local files is the last step.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import trio
@@ -185,6 +185,14 @@ class ReplicatedPartitions(PartitionManager):
     def unopened(self, _info: TopicInfo, _index: int | None = None, /) -> Sequence[int]:
         """Return an empty sequence, because a cluster node never defers opening a replica."""
         return ()
+
+    @override
+    def deferred(self) -> Collection[tuple[int, int]]:
+        return ()
+
+    @override
+    async def wait_for_deferred(self) -> None:
+        pass
 
     @override
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:

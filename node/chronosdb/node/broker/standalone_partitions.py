@@ -2,12 +2,15 @@
 
 An unused partition exists only in the metadata. It gets its log, tasks and memory on first use, so
 ten thousand idle topics cost almost nothing.
+
+With many stored partitions, a start serves before all are open. The others are *deferred*: they open
+in the order of `start_order`, or at once when a request needs them.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -16,6 +19,7 @@ from typing_extensions import override
 
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
+from chronosdb.node.broker.start_order import Stored, start_order
 from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.ancestry import Ancestry
@@ -38,6 +42,7 @@ _WIDE_PARTITIONS: Final = 16
 _OPEN_AHEAD_S: Final = 2.0
 _OPEN_AHEAD_MAX: Final = 2048
 _SPACE_POLL_S: Final = 1.0
+_STOPPING: Final = "the node is starting or stopping; try again soon"
 
 
 class StandalonePartitions(PartitionManager):
@@ -60,12 +65,14 @@ class StandalonePartitions(PartitionManager):
         self._partitions: dict[tuple[int, int], Partition] = {}
         self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._being_opened = KeyedLock[tuple[int, int]]()
+        #: Each event is set when its partition has opened, or the node stops.
+        self._deferred: dict[tuple[int, int], trio.Event] = {}
         self._nursery: trio.Nursery | None = None
         self._stopping = trio.Event()
 
     @override
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
-        """Host partitions until stopped; signal startup once all those with data are open."""
+        """Host partitions until stopped; signal startup once all but the deferred ones are open."""
         view = self._metadata.view
         guard = self._guard
         run = self._env.threads.run
@@ -73,24 +80,60 @@ class StandalonePartitions(PartitionManager):
         guard.forget_deleted(view)
         await run(guard.quarantine_unknown, view, self._opener.views, now_ms)
         await run(self._opener.remove_orphans, view)
-        used = await run(self._opener.used, view, guard.logs())
+        synced = guard.logs()
+        used = await run(self._opener.used, view, synced)
+        first, later = await run(start_order, used, self._opener.views, synced, now_ms)
+        self._deferred = {(topic.id, index): trio.Event() for topic, index in later}
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             async with trio.open_nursery() as opening:
-                for topic, index in used:
+                for topic, index in first:
                     opening.start_soon(self._open, topic, index)
-            logger.info(
-                "%d partitions of %d topics are open; %d events are pending",
-                len(self._partitions),
-                len(view.topics),
-                sum(len(p.timers.pending) for p in self._partitions.values()),
-            )
+            if later:
+                logger.info("opening %d partitions; those that requests need go first", len(later))
+                queue = iter(later)
+                for _ in range(_CONCURRENT_OPENS):
+                    nursery.start_soon(self._open_each, queue)
+            else:
+                self._log_open()
             task_status.started()
             await self._stopping.wait()
+
+    async def _open_each(self, queue: Iterator[Stored]) -> None:
+        """Open deferred partitions. This task's errors end the node, whoever asked."""
+        for info, index in queue:
+            key = info.id, index
+            if key in self._deferred and not self._stopping.is_set():
+                await self._open(self._metadata.view.topics[info.name], index)
+                if (opened := self._deferred.pop(key, None)) is not None:
+                    opened.set()
+                    if not self._deferred:
+                        self._log_open()
+
+    def _log_open(self) -> None:
+        logger.info(
+            "%d partitions of %d topics are open; %d events are pending",
+            len(self._partitions),
+            len(self._metadata.view.topics),
+            sum(len(p.timers.pending) for p in self._partitions.values()),
+        )
+
+    @override
+    def deferred(self) -> Collection[tuple[int, int]]:
+        return self._deferred.keys()
+
+    @override
+    async def wait_for_deferred(self) -> None:
+        for opened in list(self._deferred.values()):
+            await opened.wait()
+        if self._deferred:
+            raise Overloaded(_STOPPING)
 
     @override
     def stop(self) -> None:
         self._stopping.set()
+        for opened in self._deferred.values():
+            opened.set()
         for partition in self._partitions.values():
             partition.stop()
 
@@ -144,9 +187,13 @@ class StandalonePartitions(PartitionManager):
     async def ensure_open(self, info: TopicInfo, indices: Sequence[int]) -> None:
         for index in indices:
             if self._nursery is None or self._stopping.is_set():
-                raise Overloaded("the node is starting or stopping; try again soon")
-            await self._env.threads.run(self._opener.check_capacity)
-            await self._open(info, index)
+                raise Overloaded(_STOPPING)
+            if (opened := self._deferred.get((info.id, index))) is not None:
+                self._nursery.start_soon(self._open_each, iter([(info, index)]))
+                await opened.wait()
+            elif (info.id, index) not in self._partitions:
+                await self._env.threads.run(self._opener.check_capacity)
+                await self._open(info, index)
 
     @override
     async def created(self, info: TopicInfo) -> None:

@@ -181,6 +181,7 @@ class Eraser:
         return found
 
     async def _find_sources(self, _peer: str, request: f.FindSources) -> f.SourcesFound:
+        await self._broker.wait_for_deferred()
         for info in self._broker.topics() if self._fanout.has_peers else ():
             for index, leader in enumerate(info.leaders):
                 if leader == self._fanout.me:

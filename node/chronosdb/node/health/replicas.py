@@ -1,8 +1,10 @@
-"""The condition of the replicas on one node of a cluster."""
+"""The condition of the replicas on one node."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+
+import trio
 
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.replication.replica_manager import ReplicaManager
@@ -55,6 +57,18 @@ async def rebuilding_replicas(replica_manager: ReplicaManager) -> list[Problem]:
         )
         found.append(Problem("rebuilding", NOTICE, "", identity.topic, message))
     return found
+
+
+async def deferred_partitions(partition_manager: PartitionManager) -> list[Problem]:
+    """Report the progress of a start that already serves."""
+    await trio.lowlevel.checkpoint()
+    if not (count := len(partition_manager.deferred())):
+        return []
+    message = (
+        f"the node is starting, and has {count:,} partitions left to open; it serves requests"
+        " meanwhile, but the status and the metrics leave those partitions out"
+    )
+    return [Problem("starting", NOTICE, "", "", message)]
 
 
 def replica_sizes(replica_manager: ReplicaManager) -> Iterator[tuple[str, int]]:

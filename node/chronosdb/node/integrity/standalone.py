@@ -97,10 +97,12 @@ class StandaloneGuard:
         """Return the watermark of a log's own files. Event loop only."""
         return self._watermarks.cell(identity.log_id, Mark.SYNCED_LSN)
 
-    def logs(self) -> set[bytes]:
-        """Return the ids of the logs that were ever synced. Event loop only."""
-        cell = self._watermarks.cell
-        return {one for one in self._watermarks.log_ids if cell(one, Mark.SYNCED_LSN).value}
+    def logs(self) -> dict[bytes, int]:
+        """Return, by id, the watermark of each log that was ever synced. Event loop only."""
+        marks = self._watermarks
+        return {
+            one: lsn for one in marks.log_ids if (lsn := marks.cell(one, Mark.SYNCED_LSN).value)
+        }
 
     def forget(self, identity: PartitionId) -> None:
         """Erase the watermark of a log that was deleted. Event loop only."""

@@ -50,6 +50,7 @@ class ClusterOperations(BaseSession):
     @operation(Action.DESCRIBE, on_cluster, m.Stats)
     async def stats(self) -> m.NodeStats:
         """Return this node's statistics, limited to the topics that the principal may describe."""
+        await self._broker.wait_for_deferred()
         stats = await self._backend.stats.read()
         topics = [topic for topic in stats.topics if self._may_describe_topic(topic.name)]
         return replace(stats, topics=topics, log_bytes=sum(topic.log_bytes for topic in topics))
@@ -59,6 +60,7 @@ class ClusterOperations(BaseSession):
         """Return the cluster's timeline for `topic`, or for all that the principal may describe."""
         if topic is not None:
             self._broker.topic(topic)
+        await self._broker.wait_for_deferred()
         timeline = await self._backend.timelines.read(
             lambda name: topic in {None, name} and self._may_describe_topic(name)
         )

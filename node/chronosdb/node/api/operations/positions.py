@@ -110,6 +110,7 @@ class PositionOperations(BaseSession):
     @operation(Action.DESCRIBE, on_session, _Names)
     async def log_sizes(self) -> dict[tuple[str, int], int]:
         """Return the bytes in this node's replicas of the visible topics, by topic and partition."""
+        await self._broker.wait_for_deferred()
         sizes = self._broker.log_sizes()
         return {key: nbytes for key, nbytes in sizes.items() if self._may_describe_topic(key[0])}
 

@@ -101,6 +101,8 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     deleted_below: int = 0
     #: How far the log was durable, with the journal's help. None in a checkpoint before 0.4.0.
     synced_lsn: int | None = None
+    #: When the partition next has something to do, or None if never. It only orders a start.
+    next_work_ms: int | None = 0
 
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
@@ -576,6 +578,11 @@ class PartitionState:
             self._watch.read(read)
         self.old.plan(kept[0])
 
+    def _next_work_ms(self) -> int | None:
+        end = self._log.next_position
+        has_backlog = any(group.cursor.low < end for group in self.groups.values())
+        return 0 if has_backlog or self.outbox.queues else self.timers.next_wakeup_ms()
+
     def begin_checkpoint(self, prepared: Place | None = None) -> Checkpoint:
         """Take a consistent snapshot of the partition's state, for another thread to write.
 
@@ -600,6 +607,7 @@ class PartitionState:
             self.outcomes.known_from,
             self.deleted_below,
             min(self.applied_lsn, self._log.synced_lsn),
+            self._next_work_ms(),
         )
         changes.append((_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])))
         forgotten = map(_RESULTS.__add__, forgotten)

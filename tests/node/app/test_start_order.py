@@ -1,0 +1,138 @@
+"""A standalone node with many partitions serves first what is asked for, then what is due (I40)."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.node.broker import start_order
+from chronosdb.node.broker.standalone_partitions import StandalonePartitions
+from chronosdb.wal import LogCorrupt
+from chronosdb.wire.errors import ChronosError
+from tests.support.fixtures import fixture_of
+from tests.support.in_process import broker
+
+pytestmark = pytest.mark.long
+TOPICS = [f"t{n}" for n in range(24)]
+LAST = TOPICS[-1]
+
+
+@pytest.fixture(autouse=True)
+def opened(monkeypatch):
+    """Make each opening take a second, and collect the topics in the order in which they open."""
+    topics = []
+    serve = StandalonePartitions._serve
+
+    async def slowly(self, info, index, task_status):
+        topics.append(info.name)
+        await trio.sleep(1)
+        await serve(self, info, index, task_status)
+
+    monkeypatch.setattr(start_order, "FEW_PARTITIONS", 2)
+    monkeypatch.setattr(StandalonePartitions, "_serve", slowly)
+    return topics
+
+
+@asynccontextmanager
+async def _stopped(clock):
+    async with broker(clock) as node:
+        async with node.library() as db:
+            for topic in TOPICS:
+                await db.create_topic(topic)
+                await db.publish(topic, b"", key="k", message_id="a", after="30d")
+            await db.publish("t20", b"", after="1h")
+            await db.create_group("t21", "g")
+            await db.publish("t21", b"")
+        await node.stop()
+        yield node
+
+
+node = fixture_of(_stopped)
+
+
+async def launch(node, opened):
+    opened.clear()
+    node.launch()
+    await trio.sleep(0.5)
+
+
+async def is_ready(node):
+    status, _, _ = await node.node._health.respond("/ready", None)
+    return status == 200
+
+
+async def test_a_request_is_served_before_the_node_is_ready(node, opened):
+    await launch(node, opened)
+    async with node.library() as db:
+        assert (await db.get(LAST, "a")).state == "pending"
+        assert len(opened) < len(TOPICS) / 2
+        assert [one.kind for one in (await db.cluster.status()).notices] == ["starting"]
+    assert not await is_ready(node)
+    await node.settled()
+    assert await is_ready(node)
+    assert sorted(opened) == sorted(TOPICS)
+
+
+async def test_a_backlog_and_the_next_timer_go_first(node, opened):
+    await launch(node, opened)
+    assert {"t20", "t21"} < set(opened)
+    assert len(opened) == 4
+
+
+async def test_records_after_the_checkpoint_go_first(node, opened):
+    await node.start()
+    await node.advance(60_000)
+    async with node.library() as db:
+        await db.publish(LAST, b"", after="1m")
+    await node.crash()
+    await launch(node, opened)
+    assert LAST in opened
+
+
+async def test_a_deferred_partition_is_not_taken_for_empty(node, opened):
+    await launch(node, opened)
+    assert not node.node.service._backend.broker.unused(LAST)
+    async with node.library() as db:
+        assert sum(topic.pending for topic in (await db.stats()).topics) == len(TOPICS) + 1
+
+
+async def test_an_erasure_waits_for_every_possible_source(node, opened):
+    await launch(node, opened)
+    async with node.library() as db:
+        await db.erase("t0", key="k")
+    assert len(opened) == len(TOPICS)
+
+
+async def test_a_deferred_topic_is_deleted_with_its_files(node, opened):
+    before = {path.rpartition("/")[0] for path in node.disk.files() if path.endswith(".log")}
+    await launch(node, opened)
+    async with node.library() as db:
+        await db.delete_topic(LAST)
+    await node.settled()
+    assert len(before - {path.rpartition("/")[0] for path in node.disk.files()}) == 1
+
+
+@pytest.mark.parametrize("is_asked", [False, True])
+async def test_damage_still_fails_the_start(node, opened, is_asked):
+    await node.start()
+    directory = node.partitions()[-1].id.directory
+    await node.stop()
+    for path in node.disk.files():
+        if path.endswith("0.log") and f"/{directory}/" in path:
+            node.disk.damage(path, 0, b"not a header")
+    await launch(node, opened)
+    if is_asked:
+        async with node.library(timeout_s=2) as db:
+            with pytest.raises(ChronosError):
+                await db.get(LAST, "a")
+        assert len(opened) < len(TOPICS)
+    with pytest.raises(LogCorrupt):
+        await node.settled()
+
+
+async def test_a_stop_does_not_wait_for_the_deferred_partitions(node, opened):
+    await launch(node, opened)
+    await node.stop()
+    assert len(opened) == 4
+    await node.start()
+    assert len(node.partitions()) == len(TOPICS)
