@@ -550,7 +550,7 @@ class Node:
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
             histories=Histories(broker, metadata, fanout, env.clock.now_ms),
             admin=admin,
-            exporter=Exporter(identity.cluster_id, metadata, broker, env.threads),
+            exporter=Exporter(identity.cluster_id, metadata, broker, env.heavy),
             accounts=accounts,
             schedule_owners=ScheduleOwners(metadata, schedules, accounts),
             routes=RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),

@@ -1,6 +1,6 @@
 """The node's side of a backup: serves the metadata and committed log records.
 
-A backup does not hold back retention. Disk reads, checksums and encoding run in worker threads.
+A backup does not hold back retention. Disk reads, checksums and encoding are steps of heavy work.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from chronosdb.node.backup.manifest import ORIGIN, log_point
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.heavy_work import HeavyWork
 from chronosdb.raft.offline import encode_view
 from chronosdb.wal import CorruptRecord, Log, OutOfRange
 from chronosdb.wire import messages as m
@@ -35,12 +35,12 @@ class Exporter:
     """Answers the backup requests of all connections of one node."""
 
     def __init__(
-        self, cluster_id: str, metadata: Metadata, broker: Broker, threads: Threads
+        self, cluster_id: str, metadata: Metadata, broker: Broker, heavy: HeavyWork
     ) -> None:
         self._cluster_id = cluster_id
         self._metadata = metadata
         self._broker = broker
-        self._threads = threads
+        self._heavy = heavy
         self._limiter = trio.CapacityLimiter(_THREADS)
         #: The version and bytes of the metadata image that is being sent.
         self._image: tuple[int, bytes] | None = None
@@ -121,7 +121,7 @@ class Exporter:
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         async with self._limiter:
-            return await self._threads.run(work)
+            return await self._heavy.run(work)
 
 
 def _page(data: bytes, skip: int) -> memoryview:

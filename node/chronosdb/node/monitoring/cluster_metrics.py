@@ -7,10 +7,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-import trio
-
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.replication.replica_manager import ReplicaManager, ReplicaStatus
+from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView, TopicInfo
 
 #: The approximate limit on per-partition lag series. Further partitions are summed.
@@ -18,7 +17,6 @@ PARTITIONS_MAX: Final = 1_000
 #: A label value that is not a valid topic name.
 OTHERS: Final = "(other)"
 _ROLES: Final = ("leader", "follower", "opening", "damaged")
-_STEP: Final = 64
 
 
 @dataclass(slots=True)
@@ -54,13 +52,13 @@ class ReplicaCounts:
 async def count_replicas(replica_manager: ReplicaManager, view: ClusterView) -> ReplicaCounts:
     """Count this node's replicas, yielding to the event loop periodically."""
     counts = ReplicaCounts()
-    for number, identity in enumerate(replica_manager.held(), 1):
+    pacer = Pacer()
+    for identity in replica_manager.held():
         status = replica_manager.status(identity)
         info = view.topics.get(identity.topic)
         if status is not None and info is not None and info.id == identity.topic_id:
             counts.add(status, info, identity.partition)
-        if number % _STEP == 0:
-            await trio.lowlevel.checkpoint()
+        await pacer.step()
     return counts
 
 

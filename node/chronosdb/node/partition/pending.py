@@ -13,7 +13,6 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
-import trio
 
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.key_search import FOUND_MAX
@@ -256,7 +255,7 @@ class _KeyScan:
         parts = []
         for at in range(0, found.size, _STEP_MAX):
             if at:
-                await trio.lowlevel.checkpoint()
+                await partition.give_way()
             due = _current(timers, Due(*(column[at : at + _STEP_MAX] for column in found)))
             due = due.where((wanted.start_ms <= due.due_ms) & (due.due_ms < wanted.end_ms))
             parts.append(due if after is None else _after(due, after))

@@ -7,7 +7,6 @@ from functools import partial
 from typing import Final
 
 import numpy as np
-import trio
 from msgspec.structs import replace
 from typing_extensions import override
 
@@ -131,7 +130,7 @@ class KeyScan(Scan):
             zip(found.offsets.tolist(), found.due_ms.tolist(), strict=True)
         ):
             if n % _LOOKUPS_PER_TURN == 0:
-                await trio.lowlevel.checkpoint()
+                await self._history.events.give_way()
             if offset < self._history.end_offset and state.is_stored(offset):
                 moved_ms = state.timers.due_of(offset)
                 events.append((offset, due_ms if moved_ms is None else moved_ms))

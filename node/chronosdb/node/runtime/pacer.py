@@ -1,4 +1,8 @@
-"""Yields to the event loop during long loops over partitions, so that timers fire on time."""
+"""Yields to the event loop during long loops over partitions, so that timers fire on time.
+
+This is for the status and the metrics. They read only memory, and must answer in time however much
+heavy work is queued, so they take no steps of `HeavyWork`.
+"""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from chronosdb.node.partition.opening import OpenReplica
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
@@ -28,8 +28,9 @@ class LogScrubber:
     It reads only committed records, because uncommitted ones could be truncated during the read.
     """
 
-    def __init__(self, threads: Threads, throttle: Throttle, progress: Progress) -> None:
-        self._threads = threads
+    def __init__(self, env: Environment, throttle: Throttle, progress: Progress) -> None:
+        self._threads = env.threads
+        self._heavy = env.heavy
         self._throttle = throttle
         self._progress = progress
         self.scrubbed_bytes = 0
@@ -107,7 +108,7 @@ class LogScrubber:
         return next_lsn
 
     async def _verify(self, target: ScrubTarget, opened: OpenReplica, lsn: int) -> int:
-        next_lsn = await self._threads.run(opened.log.scrub, lsn, opened.state.applied_lsn)
+        next_lsn = await self._heavy.run(opened.log.scrub, lsn, opened.state.applied_lsn)
         self._progress.mark_intact(target.identity.directory, lsn, next_lsn)
         return next_lsn
 

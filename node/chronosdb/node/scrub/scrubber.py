@@ -61,7 +61,7 @@ class Scrubber:
         self._saved = msgspec.json.encode(self._progress)
         self._saving = trio.Lock()
         self._throttle = Throttle(bytes_per_s)
-        self._logs = LogScrubber(env.threads, self._throttle, self._progress)
+        self._logs = LogScrubber(env, self._throttle, self._progress)
 
     async def run(self) -> None:
         """Scrub until cancelled.
@@ -168,7 +168,7 @@ class Scrubber:
         self._progress.timers.partition = (identity.topic_id, identity.partition + 1)
         lost = None
         with suppress(ViewsUnavailable):
-            lost = await count_lost_timers(target, self._env.threads, self._throttle)
+            lost = await count_lost_timers(target, self._env.heavy, self._throttle)
         if lost:
             self._progress.timer_mismatches += 1
             await self._save()

@@ -1,4 +1,4 @@
-"""The scrub's rate limit."""
+"""The scrub's rate limit. Its reads are steps of heavy work besides."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.stored.due import BEGINNING, NEVER, NEVER_MS
-from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.heavy_work import HeavyWork
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
 from chronosdb.wal import ViewsCorrupt
@@ -15,7 +15,7 @@ _STEP_TIMERS: Final = 2048
 
 
 async def count_lost_timers(
-    target: ScrubTarget, threads: Threads, throttle: Throttle
+    target: ScrubTarget, heavy: HeavyWork, throttle: Throttle
 ) -> int | None:
     """Count the events that are waiting to fire but have no timer, and so would never fire.
 
@@ -39,7 +39,7 @@ async def count_lost_timers(
                     break
                 try:
                     with timers.index.reading(start, NEVER_MS) as view:
-                        due, _, start = await threads.run(view.first, _STEP_TIMERS)
+                        due, _, start = await heavy.run(view.first, _STEP_TIMERS)
                 except ViewsCorrupt:
                     if target.opened is opened:  # Otherwise its pages may have been deleted.
                         raise

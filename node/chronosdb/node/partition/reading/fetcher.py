@@ -218,6 +218,13 @@ class Fetcher:
                 found |= await self.in_thread(partial(take_nearby, fires, wanted))
         return found
 
+    async def give_way(self) -> None:
+        """Let other tasks run. For heavy work, also wait for the turn of its next step."""
+        if self._is_bulk:
+            await self._heavy.give_way()
+        else:
+            await trio.lowlevel.checkpoint()
+
     async def visit(self, offsets: Int64s, visitor: Callable[[int, Page], None]) -> None:
         """Read the events at `offsets`, calling `visitor(start index, batch)` for each batch."""
         at = 0
@@ -225,7 +232,7 @@ class Fetcher:
             for page in await self.pages(offsets[at:]):
                 visitor(at, page)
                 at += page.batch.count
-                await trio.lowlevel.checkpoint()
+                await self.give_way()
 
     async def with_key(self, key: bytes, first_offset: int = 0) -> Due | None:
         """List the events from `first_offset` on that may have `key`; None until it is indexed.
