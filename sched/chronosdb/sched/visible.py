@@ -50,6 +50,10 @@ class Visible:
     def __contains__(self, position: int) -> bool:
         return not self._start <= position < self.end or position in self._known
 
+    def mask(self, positions: NDArray[np.int64]) -> NDArray[np.bool_]:
+        """Tell for each of `positions` whether it is visible."""
+        return (positions < self._start) | (positions >= self.end) | self._known.mask(positions)
+
     def first(self, start: int) -> int:
         """Return the first visible position from `start` on."""
         return self._known.first_from(start) if self._start <= start < self.end else start

@@ -23,6 +23,8 @@ from chronosdb.wire.single import single_event
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 _GET_MANY_BYTES: Final = 1024 * 1024
+#: The ids that one step of heavy work looks up.
+_STEP_IDS: Final = 512
 
 
 class PublishResult(Struct, frozen=True):
@@ -68,14 +70,20 @@ async def get(partition: Partition, request: m.Get) -> m.GetReply:
 
 async def get_many(partition: Partition, request: m.GetMany) -> m.GotMany:
     """Look up events by their ids, and read as many of them as fit into a response."""
-    found = list((await partition.read(partition.find_many, request.message_ids)).items())
+    ids = request.message_ids
+    found = []
+    for at in range(0, len(ids), _STEP_IDS):
+        if at:
+            await partition.give_way()
+        some = await partition.read(partition.find_many, ids[at : at + _STEP_IDS])
+        found += [(at + i, one) for i, one in some.items()]
     offsets = np.array([one.offset for _, one in found], np.int64)
     pages = await partition.events.pages(offsets, _GET_MANY_BYTES) if found else []
     rows = (Slice(page, row, row + 1) for page in pages for row in range(page.batch.count))
     events = [
         (i, encode_event(partition, one, row)) for (i, one), row in zip(found, rows, strict=False)
     ]
-    answered = found[len(events)][0] if len(events) < len(found) else len(request.message_ids)
+    answered = found[len(events)][0] if len(events) < len(found) else len(ids)
     return m.GotMany(NO_REQUEST, answered, events)
 
 

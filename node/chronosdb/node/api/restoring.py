@@ -10,10 +10,13 @@ from collections import Counter
 from functools import partial
 from typing import Final
 
+import numpy as np
+
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.partition.writing import cancel_results
@@ -72,6 +75,8 @@ class Restorer:
         at_ms = scan.at_ms
         mark = scan.mark
         has_ended = scan.has_ended
+        if request.key is not None:
+            found = await _of_key(leader, found, request.key)
         if len(found.offsets):
             batch = await _read(leader, found.offsets)
             if batch.count < len(found.offsets):
@@ -116,7 +121,7 @@ class Restorer:
             for row, offset in enumerate(offsets if isinstance(request, m.UndoCancel) else ())
         ]
         find_barred = partial(cancel_results.repeated, undone)
-        barred = await leader.read(find_barred, leader.stored_results)
+        barred = await leader.read(find_barred, leader.stored_results) if undone else set()
         outcomes = await self._outcomes(leader, request, found, batch, barred)
         counts = Counter(filter(None, outcomes))
         # A repeated request finds the ids of its first attempt in use, and gets that count again.
@@ -184,6 +189,16 @@ class Restorer:
             if partition_for(batch.key(row), message_id, topic.partitions) != leader.id.partition
         ]
         return await self._locator.known_at_home(topic, batch, rows)
+
+
+async def _of_key(leader: Partition, found: Cancels, key: bytes) -> Cancels:
+    """Leave out the events that the index knows to have another key, so that they are not read."""
+    if not len(found.offsets):
+        return found
+    own = await leader.events.with_key(key, int(found.offsets.min()))
+    if own is None or own.size == FOUND_MAX:
+        return found
+    return found.part(np.isin(found.offsets, own.offsets))
 
 
 async def _read(leader: Partition, offsets: Int64s) -> EventBatch:

@@ -43,6 +43,8 @@ from chronosdb.wire.routing import likely_partitions
 #: A request ends after the first page that it finishes this late.
 _REQUEST_S: Final = 1.0
 _PAGE_EVENTS: Final = 512
+#: The events whose deliveries end in one step of heavy work.
+_STEP_EVENTS: Final = 128
 _LSN_BYTES: Final = 9
 _CONCURRENT: Final = 16
 #: The stages of an erasure, as in `ErasePlace`.
@@ -279,6 +281,15 @@ class Eraser:
 
     async def _end_deliveries(self, leader: Partition, offsets: list[int]) -> RunSet:
         """End the deliveries of those of the events that have fired, and return their positions."""
+        positions = RunSet()
+        for at in range(0, len(offsets), _STEP_EVENTS):
+            if at:
+                await leader.give_way()
+            for run in await self._end_some(leader, offsets[at : at + _STEP_EVENTS]):
+                positions.add(*run)
+        return positions
+
+    async def _end_some(self, leader: Partition, offsets: list[int]) -> RunSet:
         positions = await _positions(leader, offsets)
         if positions and leader.id.topic.endswith(SUFFIX):
             runs = memoryview(encode_runs(positions))
@@ -329,11 +340,9 @@ async def _verified(leader: Partition, candidates: list[int], key: bytes) -> lis
 async def _positions(leader: Partition, offsets: list[int]) -> RunSet:
     """Return the positions of those of the events that have fired."""
     positions = RunSet()
-    for offset in offsets:
-        if event_state(leader.timers, offset) is EventState.FIRED and (
-            firing := await leader.firing(offset)
-        ):
-            positions.add(firing.position, firing.position + 1)
+    fired = [one for one in offsets if event_state(leader.timers, one) is EventState.FIRED]
+    for firing in (await leader.firings(fired)).values():
+        positions.add(firing.position, firing.position + 1)
     if leader.kept and offsets:  # Their FIRE records are deleted.
         find = partial(leader.kept.positions_of, np.array(offsets, np.int64))
         positions.add_many(np.array(await leader.events.in_thread(find), np.int64))

@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -53,7 +54,7 @@ _RETRIED_LETTERS_MAX: Final = 32
 _STEP_GROUPS: Final = 256
 #: Retries made due by one request, which is one record and one step of heavy work.
 _STEP_RETRIES: Final = 512
-#: Retries read at once in a search for their ids.
+#: The oldest retries that a search for their ids reads.
 _SEARCH_RETRIES: Final = 4096
 _LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
 
@@ -324,16 +325,17 @@ async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]
     wanted = set(ids)
     found: list[int] = []
     start = 0
-    while group in leader.groups:
-        positions = next_retries(leader, group, start, _SEARCH_RETRIES)["position"].tolist()
+    left = inf if reads_all else _SEARCH_RETRIES
+    while left > 0 and group in leader.groups:
+        positions = next_retries(leader, group, start, _STEP_RETRIES)["position"].tolist()
         if not positions:
             break
         runs = list(_positions(positions))
-        _, pages = await leader.events.at_positions(runs, READ_BYTES, skip_lost=True)
+        _, pages = await leader.events.bulk.at_positions(runs, READ_BYTES, skip_lost=True)
         read = [as_published(page.batch, i)[1] for page in pages for i in range(page.batch.count)]
         found += [at for at, row in zip(positions, read, strict=False) if row.message_id in wanted]
-        if not reads_all:
-            break
+        # Large events end the search too, once they have filled a read.
+        left -= len(read) if len(read) == len(positions) else _SEARCH_RETRIES
         start = positions[len(read) - 1] + 1
     return found
 

@@ -43,6 +43,7 @@ _LETTERS_POLL_S: Final = 0.02
 #: A request that cancels more than `_FEW_IDS` is heavy work, with steps of `_STEP_IDS`.
 _FEW_IDS: Final = 8
 _STEP_IDS: Final = 128
+_STEP_FIRED_IDS: Final = 512
 
 
 class Withdrawer:
@@ -154,8 +155,20 @@ class Withdrawer:
             some = names[at : at + _STEP_IDS]
             hints = await _find_pending(leader, some) if len(names) > _FEW_IDS else {}
             outcomes += await await_callback_in_time(partial(_cancel_all, leader, some, hints))
-        if not request.queued:
-            return m.CancelledMany(NO_REQUEST, list(outcomes))
+        for at in range(0, len(names), _STEP_FIRED_IDS) if request.queued else ():
+            if len(names) > _FEW_IDS:
+                await leader.give_way()
+            step = slice(at, at + _STEP_FIRED_IDS)
+            outcomes[step] = await self._withdraw_named(leader, names[step], outcomes[step])
+        return m.CancelledMany(NO_REQUEST, list(outcomes))
+
+    async def _withdraw_named(
+        self,
+        leader: Partition,
+        names: Sequence[tuple[bytes, bytes | None]],
+        outcomes: list[Outcome],
+    ) -> list[Outcome]:
+        """Withdraw the fired events of some ids, and update the `outcomes` of their cancels."""
         offsets = await leader.read(leader.newest, [message_id for message_id, _ in names])
         newest = {i: offset for i, offset in enumerate(offsets) if offset is not None}
         fired = {i: offset for i, offset in newest.items() if outcomes[i] == "already_fired"}
@@ -173,7 +186,7 @@ class Withdrawer:
             outcomes[i] = by_position[position]
         for i, position in earlier:
             outcomes[i] = _combined(outcomes[i], by_position[position])
-        return m.CancelledMany(NO_REQUEST, list(outcomes))
+        return outcomes
 
     async def _withdraw_each(self, leader: Partition, positions: set[int]) -> dict[int, Outcome]:
         """Withdraw fired events, and return the outcome for each position."""

@@ -13,6 +13,7 @@ from typing_extensions import override
 
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.carry import Bools
 from chronosdb.node.partition.stored.due import NOTHING, Int64s
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.replay.scans import NO_ROWS, Rows, Scan, Span
@@ -37,7 +38,7 @@ class Cancels(NamedTuple):
     #: The marks of further events, which retention has deleted.
     deleted: list[int]
 
-    def part(self, rows: slice) -> Cancels:
+    def part(self, rows: slice | Bools) -> Cancels:
         """Return the cancellations of some of the stored events."""
         return Cancels(
             self.offsets[rows], self.marks[rows], self.times_ms[rows], self.replacing, []
@@ -116,7 +117,8 @@ class CancelScan(Scan):
                 if not is_done:
                     break
             self._lsn = record.next_lsn
-        stored = [row for row in rows if history.state.is_stored(row[0])]
+        start = history.log.start_offset
+        stored = [row for row in rows if row[0] >= start or history.state.is_stored(row[0])]
         deleted = [mark for _, mark, _ in set(rows).difference(stored)]
         offsets, marks, times_ms = np.array(stored, np.int64).reshape(-1, 3).T.copy()
         return Cancels(offsets, marks, times_ms, replacing, deleted)

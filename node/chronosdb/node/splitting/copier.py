@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Final, NamedTuple, final
 
 import trio
@@ -30,6 +31,7 @@ logger = logging.getLogger(__name__)
 
 #: The most that one step copies. The event loop competes with its thread for the interpreter.
 _STEP_BYTES: Final = 256 * 1024
+_STEP_RECORDS: Final = 256
 #: A copy's views are saved after this much of the log, which bounds their memory.
 _SAVE_BYTES: Final = 16 * 1024 * 1024
 #: Clients wait while a copy is opened, which reads its last segment and applies the records after its
@@ -197,7 +199,7 @@ class Copier:
     def _copy(self, log: Log, start_lsn: int, stop_lsn: int) -> int:
         """Append the next records to every copy, and return their size."""
         assert self._division is not None
-        raw = log.raw(start_lsn, _STEP_BYTES, stop_lsn)
+        raw = log.raw(start_lsn, _STEP_BYTES, _step_end(log, start_lsn, stop_lsn))
         log.release_files()
         if any(copy.log.spendable(emergency=False) < len(raw) for copy in self._copies):
             raise DiskFull("only the reserve is left")
@@ -255,3 +257,12 @@ class Copier:
     def _close(self) -> None:
         while self._copies:
             self._copies.pop().log.close()
+
+
+def _step_end(log: Log, start_lsn: int, stop_lsn: int) -> int:
+    """Return where a step must end at the latest, if the next records are small."""
+    end_lsn = start_lsn
+    for record in islice(log.scan(start_lsn, stop_lsn), _STEP_RECORDS):
+        if (end_lsn := record.next_lsn) - start_lsn >= _STEP_BYTES:
+            break
+    return end_lsn

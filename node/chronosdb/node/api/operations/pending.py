@@ -24,6 +24,8 @@ requests: Final = LeaderRequests()
 
 #: A page of pending events ends once it reaches this size, or the smaller size requested.
 _PAGE_BYTES: Final = 4 * 1024 * 1024
+#: The events that one step of heavy work moves, each with a record of its own.
+_STEP_MOVES: Final = 64
 
 
 @requests.declare("list_pending", m.ListPending, Action.READ, SCAN)
@@ -78,11 +80,15 @@ async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancel
 async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -> RescheduledWhere:
     """Move a page's events, skipping those whose expiry or topic does not allow the new time."""
     page = await _read_page(leader, await _select(leader, request, 0), 0)
-    replies = []
-    for message_id in EventBatch(page.batch).ids() if page.batch else ():
-        replies.append(reply := Future[Change | ChronosError]())
-        leader.change(message_id, request.due_ms, reply.set)
-    outcomes = [await reply.get() for reply in replies]
+    ids = EventBatch(page.batch).ids() if page.batch else []
+    outcomes = []
+    for at in range(0, len(ids), _STEP_MOVES):
+        await leader.give_way()
+        replies = []
+        for message_id in ids[at : at + _STEP_MOVES]:
+            replies.append(reply := Future[Change | ChronosError]())
+            leader.change(message_id, request.due_ms, reply.set)
+        outcomes += [await reply.get() for reply in replies]
     errors = [outcome for outcome in outcomes if isinstance(outcome, ChronosError)]
     for error in errors:
         if not isinstance(error, InvalidArgument):

@@ -100,9 +100,10 @@ class GroupState:
         """Give up the positions that are not `visible`, and their retries."""
         self.cursor.step_over(visible)
         self._keep_stopping(self.stopping)
-        for position in self.retries.rows()["position"].tolist():
-            if position not in visible:
-                self.retries.drop(position, position + 1)
+        rows = self.retries.rows()
+        if len(rows) and not (is_visible := visible.mask(rows["position"].copy())).all():
+            self.retries.drop(0, int(rows["position"][-1]) + 1)
+            self.retries.update(rows.compress(is_visible))
 
     def copy(self) -> GroupState:
         return replace(
