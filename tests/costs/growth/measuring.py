@@ -62,6 +62,30 @@ def lines():
         sys.settrace(before)
 
 
+class _Steps(trio.abc.Instrument):
+    def __init__(self, take_lines):
+        self._take_lines = take_lines
+        self._longest = Counter()
+
+    def after_task_step(self, _task):
+        self._longest = max(self._longest, self._take_lines(), key=Counter.total)
+
+    def take(self):
+        taken, self._longest = self._longest, Counter()
+        return taken
+
+
+@contextmanager
+def longest_step():
+    """Like `lines`, but take those of the longest step of a task. A thread's job is such a step."""
+    with lines() as take_lines:
+        trio.lowlevel.add_instrument(steps := _Steps(take_lines))
+        try:
+            yield steps.take
+        finally:
+            trio.lowlevel.remove_instrument(steps)
+
+
 @contextmanager
 def cpu_time():
     """Like `lines`, but take microseconds of this process, with its clients and simulated disk."""
