@@ -68,7 +68,10 @@ class _Steps(trio.abc.Instrument):
         self._longest = Counter()
 
     def after_task_step(self, _task):
-        self._longest = max(self._longest, self._take_lines(), key=Counter.total)
+        step = self._take_lines()
+        # Opening a log verifies its last `recheck_bytes` at once, however small the records are.
+        if not step["inspect_log"]:
+            self._longest = max(self._longest, step, key=Counter.total)
 
     def take(self):
         taken, self._longest = self._longest, Counter()

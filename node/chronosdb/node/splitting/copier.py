@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 #: The most that one step copies. The event loop competes with its thread for the interpreter.
 _STEP_BYTES: Final = 256 * 1024
-_STEP_RECORDS: Final = 256
+_STEP_RECORDS: Final = 128
 #: A copy's views are saved after this much of the log, which bounds their memory.
 _SAVE_BYTES: Final = 16 * 1024 * 1024
 #: Clients wait while a copy is opened, which reads its last segment and applies the records after its
