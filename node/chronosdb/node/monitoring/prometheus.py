@@ -30,7 +30,7 @@ from chronosdb.node.monitoring.group_lag import group_metrics
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading, Traffic, combined, read_topics
-from chronosdb.node.partition.delivering.endings import REPEATING
+from chronosdb.node.partition.delivering.reasons import REPEATING
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.histogram import Histogram

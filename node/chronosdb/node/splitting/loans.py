@@ -22,9 +22,9 @@ from chronosdb.node.broker.router import LOANS, await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering import lent
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId

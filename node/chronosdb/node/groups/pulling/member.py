@@ -14,8 +14,8 @@ import trio
 from chronosdb.node.groups.pulling.attempts import ack_attempts, delay_of_at_least
 from chronosdb.node.groups.pulling.history import PullHistory, Taken
 from chronosdb.node.groups.pulling.subscription import PullSubscription
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import GroupNews, Lease, LeasesLost, Pull, SettleLeases

@@ -19,7 +19,6 @@ import trio
 from chronosdb.node.partition.delivering import lent
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import TIMED_OUT, FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
@@ -31,6 +30,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.node.partition.reading.fetcher import Fetcher

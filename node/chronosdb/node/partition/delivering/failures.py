@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals

@@ -27,9 +27,9 @@ from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.borrowed import Borrowed
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
 from chronosdb.node.partition.stored.records import (
     LAST_START_BYTES,

@@ -19,7 +19,6 @@ from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.buffers import Buffers
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.endings import Held, Reason
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
@@ -27,6 +26,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequests
 from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.reasons import Held, Reason
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from chronosdb.node.partition.delivering.endings import Held
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.reasons import Held
 from chronosdb.sched import Grant, GroupQueue, Run, Stage, Suspicion
 
 #: When an isolated event is offered again: if it has no worker, and if a better one is waiting.

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from chronosdb.node.partition.delivering.endings import Held, Reason
 from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
 from chronosdb.node.partition.delivering.group import PARENT, Group
+from chronosdb.node.partition.delivering.reasons import Held, Reason
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
-from chronosdb.node.partition.delivering.endings import Reason
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.records import Run

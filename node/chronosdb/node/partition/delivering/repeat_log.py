@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from chronosdb.node.partition.delivering.endings import Reason
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.stored.targeted import as_published

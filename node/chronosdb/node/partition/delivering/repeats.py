@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from chronosdb.node.partition.delivering.endings import Reason
 from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.repeat_log import RepeatLog, Subject, described
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
