@@ -32,7 +32,7 @@ from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.repeats import Repeats
-from chronosdb.node.partition.delivering.sender import Sender
+from chronosdb.node.partition.delivering.sender import Sender, share_buffer
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
@@ -607,7 +607,7 @@ class Dispatcher:
         """Ask busy members for their buffered events if other members have stayed idle."""
         for member in group.return_requests.due(group.pool.idle(2), now.monotonic_ms):
             if group.queue.in_flight(member.id):
-                group.share_buffer(member)
+                share_buffer(group, member)
         if group.return_requests.due_ms is not None:
             self._agenda.at(now.to_wall(group.return_requests.due_ms), group.host.wake)
         else:

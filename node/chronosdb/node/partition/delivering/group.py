@@ -37,9 +37,7 @@ from chronosdb.sched import (
     PERMIT_MS,
     Failure,
     FairQueue,
-    Grant,
     GroupQueue,
-    Instant,
     KeyLimiter,
     KeyLimits,
     RetryPolicy,
@@ -49,11 +47,8 @@ from chronosdb.sched import (
 from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
-from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
-from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
+from chronosdb.wire.messages import ErrorTrace, ReleaseCause
 
-#: One turn begins to admit at most this many new members; see `Grace.admit`.
-_ADMISSIONS: Final = 64
 _ARRIVALS: Final = 256
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
@@ -62,8 +57,6 @@ _RETRY_ROWS: Final = 4096
 _COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
-#: How long a key waits for a member to hand back a buffered event, before it goes on without it.
-_RETURN_MS: Final = 200
 #: An id that no member has.
 FORMER_HOLDER: Final = 0
 #: Another, which holds the events that are lent to the parent partition; see `lent.py`.
@@ -238,35 +231,18 @@ class Group:
             self.former.clear()
         return bool(self.former)
 
-    def next_member(self) -> Member | None:
-        """Pick the next member with free capacity, round robin. Idle members go first.
-
-        Only a member that `Grace` has admitted is picked, and the admission of new ones begins
-        here. Return None if no member has room.
-        """
-        grace = self._grace or self.grace
-        if (member := self.pool.sole) is not None:
-            if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):
-                return member
-            return None
-        newcomers = 0
-        for member in self.pool.candidates():
-            if member.id in grace.admitted:
-                return member
-            if not grace.is_admitting(member):
-                newcomers += 1
-            if grace.admit(member):
-                return member
-            if newcomers == _ADMISSIONS:
-                break  # The group is woken when their roster record is logged.
-        return None
-
     def wait_for_members(self, *, has_events: bool = False) -> None:
         """Have the group woken when a member can accept events again."""
         if has_events and self.pool.note_backlog(self.host.wake, has_events=True):
             self.pool.turns += 1
             self._turn = self.pool.turns  # It joins the end of the line.
         self.pool.when_ready(self.host.wake, self._turn, self._waiting_since_ms())
+
+    def pass_turn(self) -> None:
+        """Go to the end of the line of the pool's partitions, after a delivery."""
+        self.pool.turns += 1
+        self._former_turn = self._turn
+        self._turn = self.pool.turns
 
     def _waiting_since_ms(self) -> float:
         """Return about when the next event began to wait. A fair group only takes turns."""
@@ -280,120 +256,18 @@ class Group:
             arrivals.append((end, self.host.clock.monotonic_ms()))
         return arrivals[0][1]
 
-    def lease(
-        self, member: Member, limit: int, end: int, now: Instant, lease_ms: int
-    ) -> list[Grant]:
-        """Lease a member's next events. There may be none, if they must run alone elsewhere."""
-        grants = self.queue.take(
-            member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
-        )
-        if self.queue.suspects and member.slots is not None and member.slots.applies:
-            return isolation.place(self.queue, self.pool, member, grants, now.wall_ms)
-        return grants
-
-    def send(self, member: Member, frame: Deliver, count: int) -> None:
-        """Send a member a frame of `count` events, and charge them to the group's gate.
-
-        Events that the member must claim before it starts them are marked in the frame.
-        """
-        needs = self._needed_claims(member, frame) if self.limiter or self.queue.suspects else b""
-        if needs or (member.cooperative and self.reset_ms):
-            positions = frame.positions.cast("q") if RUNS_ALONE in needs else ()
-            alone_ms = isolation.alone_ms(self.queue, positions)
-            permit_ms = PERMIT_MS if PERMITTED in needs else 0
-            frame = DeliverSuspects.of(frame, needs, self.reset_ms, alone_ms, permit_ms)
-        member.deliver(frame, count)
-        self.pool.turns += 1
-        self._former_turn = self._turn
-        self._turn = self.pool.turns
-        if self.pool.sole is None:
-            self.pool.end_turn(member)
-        if self.gate is not None:
-            self.gate.spend(self.queue, count)
-        self.return_requests.add(member)
-        if self.buffers is not None and not self.rules.is_ordered:
-            self.buffers.add(member, count)
-
-    def _needed_claims(self, member: Member, frame: Deliver) -> bytes:
-        """Return what each event of a frame needs before it starts, or empty bytes if nothing.
-
-        An event needs a claim if it may have crashed a consumer, or if its key has a rate, which
-        counts starts. So does any limited event for a member that `reserves`, because that cannot
-        hand it back. A first attempt may get a permit instead; see `KeyLimiter`. If a member cannot
-        claim, or starts its events at once, they are charged to their keys now.
-        """
-        positions = frame.positions.cast("q")
-        needs = bytes(len(positions))
-        if member.cooperative and self.queue.suspects:
-            needs = bytes(map(self.queue.suspects.level, positions))
-        if (limiter := self.limiter) is None:
-            return needs if any(needs) else b""
-        monotonic_ms = self.host.clock.monotonic_ms()
-        events = zip(positions, frame.attempts.cast("H"), strict=True)
-        needs_claim = limiter.limits.rate is not None or member.reserves
-        if needs_claim and member.cooperative and not member.is_polled:
-            marks = bytearray(needs)
-            for i, (position, attempt) in enumerate(events):
-                if not marks[i] and position in limiter.unstarted:
-                    # The late ack of an earlier attempt would end a lease before its permit lapses.
-                    may_permit = member.takes_permits and attempt == 1
-                    is_permitted = may_permit and limiter.permit(position, monotonic_ms)
-                    marks[i] = PERMITTED if is_permitted else NEEDS_CLAIM
-            needs = bytes(marks)
-        else:
-            for position, attempt in events:
-                self.queue.started(position, position + 1, member.id, attempt, monotonic_ms)
-        return needs if any(needs) else b""
-
-    @property
-    def fills_only_slots(self) -> bool:
-        """Whether the group enforces its members' slots; see `slots.py`."""
-        has_rate = self.gate is not None and self.gate.limits.rate is not None
-        return has_rate or self.rules.enforces_slots
-
-    def capacity(self, member: Member) -> int:
-        """Return how many events to send to the member that `next_member` has just picked."""
-        if member.slots is not None:
-            member.slots.enforce(is_enforced=self.fills_only_slots)
-            self.buffers = self.buffers or Buffers(self.host, self.queue, self.pool)
-        return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
-
     def count_slots(self, member: Member) -> None:
         """Count the leases that a member has just gained against its slots."""
         if member.slots is not None:
             self.buffers = self.buffers or Buffers(self.host, self.queue, self.pool)
             self.buffers.count(member, member.slots)
 
-    def share_buffer(self, member: Member) -> None:
-        """Ask a busy member to hand back buffered events for an idle one.
-
-        With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
-        so that their keys can go on.
-        """
-        if isolation.is_making_room(self.pool, member):
-            return
-        self._take_back(member, Need.HALF)
-        if self.limiter is not None and (positions := self._unstarted(member)):
-            self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))
-
-    def _take_back(self, member: Member, need: Need) -> bool:
+    def take_back(self, member: Member, need: Need) -> bool:
         """Ask a member for its unstarted events, and return whether it may have any."""
         held = self.queue.in_flight(member.id) if member.cooperative else 0
         if held:
             member.take_back(self.host.partition, held, need)
         return held > 0
-
-    def _unstarted(self, member: Member) -> set[int]:
-        """Return a member's events that count against key limits, and have not started."""
-        unstarted = self.limiter.unstarted if self.limiter is not None else ()
-        leases = (piece for at in unstarted for piece in self.queue.leases(at, at + 1))
-        return {position for position, _, lease in leases if lease.member == member.id}
-
-    def _waive(self, member: Member, positions: set[int]) -> None:
-        """Waive those `positions` that the member has still not started; see `KeyLimiter`."""
-        if self.limiter is not None:
-            stuck = sorted(positions & self._unstarted(member))
-            self.limiter.waive(stuck, self.host.clock.monotonic_ms())
 
     def set_members(self, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
@@ -406,7 +280,7 @@ class Group:
             and self.queue.in_flight(holder.id)
         ]
         for member in self.former:
-            self._take_back(member, Need.ALL)
+            self.take_back(member, Need.ALL)
         if pool is not self.pool:
             self._leave_pool()
         self.pool = pool
@@ -472,7 +346,7 @@ class Group:
     def empty_buffers(self) -> None:
         """Ask the members to return the events that no handler has started."""
         for member in self.pool.members.values():
-            held = self._take_back(member, Need.ALL)
+            held = self.take_back(member, Need.ALL)
             if held and self.rules.is_ordered and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 

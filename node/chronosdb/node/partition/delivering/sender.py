@@ -14,9 +14,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from chronosdb.node.partition.delivering import isolation
+from chronosdb.node.partition.delivering.buffers import Buffers
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.holds import Hold, Holds
+from chronosdb.node.partition.delivering.members import Member, Need
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
 from chronosdb.node.partition.reading.keyed_reader import KeyedReader
@@ -28,9 +31,10 @@ from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.sched import FairQueue, Instant, RunSet
+from chronosdb.sched import PERMIT_MS, FairQueue, Grant, Instant, RunSet
 from chronosdb.wal import WalError
-from chronosdb.wire.messages import Deliver
+from chronosdb.wire.messages import Deliver, DeliverSuspects
+from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
@@ -43,6 +47,10 @@ _FAIR_TURN: Final = 192
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
 _GAPS_PER_TURN: Final = 512
+#: One turn begins to admit at most this many new members; see `Grace.admit`.
+_ADMISSIONS: Final = 64
+#: How long a key waits for a member to hand back a buffered event, before it goes on without it.
+_RETURN_MS: Final = 200
 #: After this many small batches with events to skip, a sweep checks the next `_SWEEP_EVENTS` at
 #: once.
 _SWEEP_AFTER: Final = 16
@@ -95,11 +103,11 @@ class Sender:
         # Call `has_work` even during a sweep. It marks due retries as seen; otherwise their timer
         # fires again at once and the loop spins.
         while group.queue.has_work(end, now) and not group.is_sweeping:
-            member = None if group.reader.waiting else group.next_member()
+            member = None if group.reader.waiting else _next_member(group)
             if member is None:
                 group.wait_for_members(has_events=True)
                 return False
-            limit = min(step, turn, group.capacity(member))
+            limit = min(step, turn, _capacity(group, member))
             if taken >= turn or (group.gate and not (limit := self._admit(group, limit))):
                 group.pool.note_backlog(group.host.wake, has_events=True)
                 return taken >= turn
@@ -107,7 +115,7 @@ class Sender:
                 group.name, self._committer.stamper.reached_ms(now.wall_ms), now.wall_ms
             )
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
-            if not (grants := group.lease(member, limit, end, now, lease_ms)):
+            if not (grants := _lease(group, member, limit, end, now=now, lease_ms=lease_ms)):
                 taken += _SLICE_COST
                 continue
             upto = sum([visible.count(start, stop) for start, stop, _ in grants])
@@ -127,7 +135,7 @@ class Sender:
                 frame_bytes=member.frame_bytes,
             )
             for delivery in frames:
-                group.send(member, self._by_clock(delivery.frame), len(delivery.due_ms))
+                _deliver(group, member, self._by_clock(delivery.frame), len(delivery.due_ms))
                 self._counters.sent(delivery.frame, delivery.due_ms)
                 if (handled := delivery.upto) < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.
@@ -246,3 +254,129 @@ class Sender:
 
         self.expirer.end(group, runs(filtered.expired), filtered.latest_ms)
         group.skip(runs(filtered.skipped), SettleReason.PURGED)
+
+
+def _next_member(group: Group) -> Member | None:
+    """Pick the next member with free capacity, round robin. Idle members go first.
+
+    Only a member that `Grace` has admitted is picked, and the admission of new ones begins
+    here. Return None if no member has room.
+    """
+    grace = group.grace
+    if (member := group.pool.sole) is not None:
+        if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):
+            return member
+        return None
+    newcomers = 0
+    for member in group.pool.candidates():
+        if member.id in grace.admitted:
+            return member
+        if not grace.is_admitting(member):
+            newcomers += 1
+        if grace.admit(member):
+            return member
+        if newcomers == _ADMISSIONS:
+            break  # The group is woken when their roster record is logged.
+    return None
+
+
+def _capacity(group: Group, member: Member) -> int:
+    """Return how many events to send to the member that `_next_member` has just picked."""
+    if member.slots is not None:
+        has_rate = group.gate is not None and group.gate.limits.rate is not None
+        member.slots.enforce(is_enforced=has_rate or group.rules.enforces_slots)
+        group.buffers = group.buffers or Buffers(group.host, group.queue, group.pool)
+    return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
+
+
+def _lease(
+    group: Group, member: Member, limit: int, end: int, *, now: Instant, lease_ms: int
+) -> list[Grant]:
+    """Lease a member's next events. There may be none, if they must run alone elsewhere."""
+    grants = group.queue.take(
+        member.id, limit, end, now, buffered=member.cooperative, lease_ms=lease_ms
+    )
+    if group.queue.suspects and member.slots is not None and member.slots.applies:
+        return isolation.place(group.queue, group.pool, member, grants, now.wall_ms)
+    return grants
+
+
+def _deliver(group: Group, member: Member, frame: Deliver, count: int) -> None:
+    """Send a member a frame of `count` events, and charge them to the group's gate.
+
+    Events that the member must claim before it starts them are marked in the frame.
+    """
+    needs = _needed_claims(group, member, frame) if group.limiter or group.queue.suspects else b""
+    if needs or (member.cooperative and group.reset_ms):
+        positions = frame.positions.cast("q") if RUNS_ALONE in needs else ()
+        alone_ms = isolation.alone_ms(group.queue, positions)
+        permit_ms = PERMIT_MS if PERMITTED in needs else 0
+        frame = DeliverSuspects.of(frame, needs, group.reset_ms, alone_ms, permit_ms)
+    member.deliver(frame, count)
+    group.pass_turn()
+    if group.pool.sole is None:
+        group.pool.end_turn(member)
+    if group.gate is not None:
+        group.gate.spend(group.queue, count)
+    group.return_requests.add(member)
+    if group.buffers is not None and not group.rules.is_ordered:
+        group.buffers.add(member, count)
+
+
+def _needed_claims(group: Group, member: Member, frame: Deliver) -> bytes:
+    """Return what each event of a frame needs before it starts, or empty bytes if nothing.
+
+    An event needs a claim if it may have crashed a consumer, or if its key has a rate, which
+    counts starts. So does any limited event for a member that `reserves`, because that cannot
+    hand it back. A first attempt may get a permit instead; see `KeyLimiter`. If a member cannot
+    claim, or starts its events at once, they are charged to their keys now.
+    """
+    positions = frame.positions.cast("q")
+    needs = bytes(len(positions))
+    if member.cooperative and group.queue.suspects:
+        needs = bytes(map(group.queue.suspects.level, positions))
+    if (limiter := group.limiter) is None:
+        return needs if any(needs) else b""
+    monotonic_ms = group.host.clock.monotonic_ms()
+    events = zip(positions, frame.attempts.cast("H"), strict=True)
+    needs_claim = limiter.limits.rate is not None or member.reserves
+    if needs_claim and member.cooperative and not member.is_polled:
+        marks = bytearray(needs)
+        for i, (position, attempt) in enumerate(events):
+            if not marks[i] and position in limiter.unstarted:
+                # The late ack of an earlier attempt would end a lease before its permit lapses.
+                may_permit = member.takes_permits and attempt == 1
+                is_permitted = may_permit and limiter.permit(position, monotonic_ms)
+                marks[i] = PERMITTED if is_permitted else NEEDS_CLAIM
+        needs = bytes(marks)
+    else:
+        for position, attempt in events:
+            group.queue.started(position, position + 1, member.id, attempt, monotonic_ms)
+    return needs if any(needs) else b""
+
+
+def share_buffer(group: Group, member: Member) -> None:
+    """Ask a busy member to hand back buffered events for an idle one.
+
+    With key limits, any that it has neither returned nor started after `_RETURN_MS` are waived,
+    so that their keys can go on.
+    """
+    if isolation.is_making_room(group.pool, member):
+        return
+    group.take_back(member, Need.HALF)
+    if group.limiter is not None and (positions := _unstarted(group, member)):
+        group.host.agenda.after(_RETURN_MS, partial(_waive, group, member, positions))
+
+
+def _unstarted(group: Group, member: Member) -> set[int]:
+    """Return a member's events that count against key limits, and have not started."""
+    unstarted = group.limiter.unstarted if group.limiter is not None else ()
+    leases = (piece for at in unstarted for piece in group.queue.leases(at, at + 1))
+    return {position for position, _, lease in leases if lease.member == member.id}
+
+
+def _waive(group: Group, member: Member, positions: set[int]) -> None:
+    """Waive those `positions` that the member has still not started; see `KeyLimiter`."""
+    if group.limiter is not None:
+        stuck = sorted(positions & _unstarted(group, member))
+        group.limiter.waive(stuck, group.host.clock.monotonic_ms())
