@@ -100,11 +100,11 @@ class GroupQueue:
         "_fresh",
         "_leases",
         "_parked",
+        "_repeated",
         "_retries",
         "_returned_end",
         "_unparked",
         "borrowed",
-        "on_next_attempt",
         "policy",
         "present",
         "suspects",
@@ -125,8 +125,7 @@ class GroupQueue:
         self.present: Collection[int] | None = None
         #: The members' leases on events of other queues, which count as theirs here too.
         self.borrowed: LeaseTable | None = None
-        #: Called with each ended lease whose events are queued under a new attempt number.
-        self.on_next_attempt: Callable[[Piece], None] | None = None
+        self._repeated: list[Piece] | None = None
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
         #: Fresh and waiting events that are not delivered, because a consumer may still hold them
@@ -697,6 +696,16 @@ class GroupQueue:
         if stop > self._fresh and stop > start:
             self._ahead.add(max(start, self._fresh), stop)
 
+    def note_repeated(self, piece: Piece) -> None:
+        """Note an ended lease whose events get a new attempt number."""
+        self._repeated = self._repeated or []
+        self._repeated.append(piece)
+
+    def take_repeated(self) -> list[Piece]:
+        """Return the leases that were noted since the last call."""
+        repeated, self._repeated = self._repeated, None
+        return repeated or []
+
     def _depart(self, member: int, now_ms: int, unit: float) -> tuple[list[Piece], list[Failure]]:
         """End up to `RELEASE_STEP` more leases of a consumer that is gone.
 
@@ -771,8 +780,7 @@ class GroupQueue:
     def _queue_retry(self, piece: Piece, retry: Retry) -> None:
         start, stop, _ = piece
         self._retries.put(start, retry, stop - start)
-        if self.on_next_attempt is not None:
-            self.on_next_attempt(piece)
+        self.note_repeated(piece)
 
     def _postponed(self, piece: Piece, due_ms: int) -> list[Failure]:
         """Queue a released lease's events for redelivery at `due_ms`, without counting a failure."""

@@ -10,14 +10,13 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.effects import RESULT_BYTES
-from chronosdb.node.partition.writing.proposals import WriteProposal
+from chronosdb.node.partition.writing.proposals import WriteProposal, ignore
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import NotLeader, Overloaded

@@ -21,7 +21,6 @@ from chronosdb.common.reuse import REPLACE, Reuse
 from chronosdb.node.partition.context import PartitionContext
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
-from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
@@ -61,6 +60,7 @@ from chronosdb.node.partition.writing.proposals import (
     Placement,
     PublishOutcome,
     PublishProposal,
+    ignore,
 )
 from chronosdb.node.partition.writing.replace import ReplaceProposal
 from chronosdb.node.partition.writing.sequencing import Ticket

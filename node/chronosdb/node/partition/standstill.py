@@ -12,12 +12,12 @@ from itertools import starmap
 from typing import NamedTuple, final
 
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
-from chronosdb.node.partition.delivering.group import Group, ignore
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.stored.records import LoanChange, RetryRow, pack_runs
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
-from chronosdb.node.partition.writing.proposals import WriteProposal
+from chronosdb.node.partition.writing.proposals import WriteProposal, ignore
 from chronosdb.raft import FeatureLevel
 from chronosdb.sched import RunSet
 from chronosdb.wire.errors import ChronosError

@@ -22,7 +22,7 @@ from chronosdb.node.broker.router import LOANS, await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.delivering import lent
-from chronosdb.node.partition.delivering.failures import Cause
+from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.withdrawal import Plan
@@ -59,7 +59,8 @@ _RETRY_MAX_S: Final = 0.5
 _ENDS_MAX: Final = 128
 _CONCURRENT_ACKS: Final = 16
 _FAILURES: Final = frozenset({"failed", "postponed", "rejected"})
-_UNKNOWN: Final = Cause("the reason was lost in a change of leader")
+_UNKNOWN: Final = Cause(Reason.NACKED, "the reason was lost in a change of leader")
+_REASONS: Final = {"crashed": Reason.WORKER_LOST, "unstarted": Reason.UNSTARTED}
 
 
 class _Parent(NamedTuple):
@@ -135,8 +136,7 @@ class LoanCollector:
         released = []
         for one in answer.ends:
             end = LoanEnd(one.start, one.stop, one.attempt, one.how, one.delay_ms)
-            reported_as = next((why for why in Reason if why == one.reported_as), None)
-            cause = Cause(one.reason, one.error, worker=one.worker, reported_as=reported_as)
+            cause = Cause(_reason(one), one.reason, one.error, worker=one.worker)
             if one.how == "acked":
                 acked.append((one.start, one.stop))
             elif one.how not in _FAILURES:
@@ -270,4 +270,13 @@ def _explained(end: LoanEnd, causes: dict[int, Cause]) -> EndedLoan:
     if end.how not in _FAILURES and end.start not in causes:
         return EndedLoan(*end)
     cause = causes.get(end.start, _UNKNOWN)
-    return EndedLoan(*end, cause.reason, cause.error, cause.worker, cause.reported_as or "")
+    return EndedLoan(*end, cause.text, cause.error, cause.worker, cause.reason)
+
+
+def _reason(end: EndedLoan) -> Reason:
+    """Return why a lease has ended. A parent that is new or below 0.11.0 may not name that."""
+    if named := next((one for one in Reason if one == end.reported_as), None):
+        return named
+    if end.how in _FAILURES:
+        return Reason.TIMED_OUT if end.reason == TIMED_OUT.text else Reason.NACKED
+    return _REASONS.get(end.how, Reason.INTERRUPTED)

@@ -277,7 +277,7 @@ class PullMember:
                     final=request.verdict == "dead_letter",
                     counts=request.counts,
                     error=request.error,
-                    reported_as=Reason(request.reported_as) if request.reported_as else None,
+                    reported_as=Reason(request.reported_as or Reason.NACKED),
                 )
                 return True
             group.extend(member, runs, lease.attempt, request.ms or 0)

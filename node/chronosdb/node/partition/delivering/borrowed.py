@@ -181,8 +181,8 @@ class Borrowed:
     def _end_lease(self, piece: Piece, how: LoanEnding) -> None:
         start, stop, lease = piece
         self._end(LoanEnd(start, stop, lease.attempt, how))
-        if how in {"crashed", "interrupted"} and self._queue.on_next_attempt is not None:
-            self._queue.on_next_attempt(piece)
+        if how in {"crashed", "interrupted"}:
+            self._queue.note_repeated(piece)
 
     def _end(self, end: LoanEnd, outcome: Outcome | None = None) -> None:
         self.positions.remove(end.start, end.stop)

@@ -20,17 +20,16 @@ from chronosdb.node.partition.delivering import lent
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
-from chronosdb.node.partition.delivering.failures import TIMED_OUT, FailureWriter
+from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
-from chronosdb.node.partition.delivering.group import Group, PassOn, ignore
+from chronosdb.node.partition.delivering.group import Group, PassOn
 from chronosdb.node.partition.delivering.holds import Hold, Holds
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.modes import RULES
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.delivering.sender import Sender, share_buffer
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -42,7 +41,7 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.node.partition.writing.proposals import Outcome, ignore
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
@@ -342,7 +341,7 @@ class Dispatcher:
         """
         old = self._groups.pop(name, None)
         if old is not None:
-            old.report_reset(self._state.groups[name].cursor.low)
+            old.endings.reset(self._state.groups[name].cursor.low)
             old.empty_buffers()
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
@@ -586,7 +585,7 @@ class Dispatcher:
         queue = group.queue
         due_ms = queue.next_event_ms(now)
         if (due_ms is not None and due_ms <= now.wall_ms) or group.borrowed:
-            group.end_leases(Reason.TIMED_OUT, TIMED_OUT)
+            group.endings.expire()
         if group.stops is not None:
             group.settle_stopped()
         if self.sender.send(group, now):

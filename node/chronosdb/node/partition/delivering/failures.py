@@ -22,20 +22,22 @@ _RUNS_PER_RECORD: Final = 4096
 
 
 class Cause(NamedTuple):
-    """Why deliveries failed."""
+    """Why leases end without an ack."""
 
-    reason: str
+    reason: Reason
+    #: What a story or a dead letter says about a failure.
+    text: str = ""
     error: ErrorTrace | None = None
     counts: bool = True
     #: The member that held the events, if they all had the same one.
     member: Member | None = None
     #: The process that had them, if its member belongs to another partition.
     worker: WorkerInfo | None = None
-    #: The reason to report in place of the usual one: for a webhook's unsent call, or a loan.
-    reported_as: Reason | None = None
 
 
-TIMED_OUT: Final = Cause("ack timeout")
+TIMED_OUT: Final = Cause(Reason.TIMED_OUT, "ack timeout")
+#: The text of an event that kept crashing its consumers.
+CRASH_TEXT: Final = "the consumer crashed or lost its connection while handling only this event"
 
 
 class FailureWriter:
@@ -74,7 +76,7 @@ class FailureWriter:
             )
         for (worker, attempt), positions in alike.items():
             runs = list(positions)
-            details = attempt, cause.reason, cause.counts, cause.error, worker
+            details = attempt, cause.text, cause.counts, cause.error, worker
             for at in range(0, len(runs), _RUNS_PER_RECORD):
                 note = FailureNote(group, pack_runs(runs[at : at + _RUNS_PER_RECORD]), *details)
                 with suppress(Overloaded, NotLeader):

@@ -7,7 +7,6 @@ that field `since_ms`. A request with an outdated generation has no effect.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,8 +17,8 @@ from typing import Final, TypeAlias
 from chronosdb.node.partition.delivering import isolation
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.buffers import Buffers
-from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.failures import Cause
+from chronosdb.node.partition.delivering.endings import PARENT, Endings
+from chronosdb.node.partition.delivering.failures import CRASH_TEXT, Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
@@ -32,10 +31,9 @@ from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
+from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal, ignore
 from chronosdb.sched import (
     PERMIT_MS,
-    Failure,
     FairQueue,
     GroupQueue,
     KeyLimiter,
@@ -44,7 +42,6 @@ from chronosdb.sched import (
     RetryRows,
     Stage,
 )
-from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import ErrorTrace, ReleaseCause
@@ -59,24 +56,8 @@ _COMMIT_MS: Final = 5000
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: An id that no member has.
 FORMER_HOLDER: Final = 0
-#: Another, which holds the events that are lent to the parent partition; see `lent.py`.
-PARENT: Final = -1
-#: The dead-letter reason of an event that kept crashing its consumers.
-_CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
-#: The reasons that are neither a failure nor a crash, and whether each raises the attempt number.
-#: None means that it does if the lease says that the event has started.
-_COUNTS_ATTEMPT: Final = {
-    Reason.UNSTARTED: False,
-    Reason.RETURNED: None,
-    Reason.INTERRUPTED: True,
-    Reason.UNREPORTED: True,
-}
 
 PassOn: TypeAlias = Callable[["Group", Sequence[Run], Outcome, ChronosError | None], None]
-
-
-def ignore(_: ChronosError | None) -> None:
-    """Do nothing. This is the completion callback for log writes that nobody waits for."""
 
 
 @dataclass(slots=True, weakref_slot=True, kw_only=True)
@@ -139,8 +120,7 @@ class Group:
     grace_rules: GraceRules
     led_ms: int
     _grace: Grace | None = None
-    #: By id: the departed members whose leases the queue ends in steps, and why. None if there are none.
-    _departing: dict[int, tuple[Member, Reason]] | None = None
+    _endings: Endings | None = None
     #: Its place among the pool's partitions, and the place that it had before its last delivery.
     _turn: int = 0
     _former_turn: int = 0
@@ -153,6 +133,13 @@ class Group:
         if self._grace is None:
             self._grace = Grace(self, self.grace_rules, self.led_ms)
         return self._grace
+
+    @property
+    def endings(self) -> Endings:
+        """The object that ends leases without an ack."""
+        if self._endings is None:
+            self._endings = Endings(self)
+        return self._endings
 
     @property
     def leases(self) -> GroupQueue | Borrowed:
@@ -350,110 +337,13 @@ class Group:
             if held and self.rules.is_ordered and member not in self.former:
                 self.former.append(member)  # Later events must not overtake the returned ones.
 
-    def end_leases(
-        self,
-        reason: Reason,
-        cause: Cause,
-        held: Held | None = None,
-        outcome: Outcome = ignore,
-    ) -> bool:
-        """End leases without an ack, and queue their events. No other function does that.
-
-        `held` names leases of the member in `cause`, or without one, of the parent partition. By
-        default, all of that member's leases end, or without one, all that are overdue. Return
-        whether any delivery has failed. If so, `outcome` is called once that is recorded.
-        """
-        repeated: list[Piece] = []
-        self.queue.on_next_attempt = repeated.append
-        try:
-            failures = self._end(reason, cause, held)
-        finally:
-            self.queue.on_next_attempt = None
-        if cause.reported_as is not Reason.UNSTARTED:
-            self._report(repeated, cause.reported_as or reason, cause)
-        if departing := self._departing:
-            left = {key: one for key, one in departing.items() if self.queue.in_flight(key)}
-            self._departing = left or None
-        if failures:
-            self._record_failures(failures, cause, outcome)
-        return bool(failures)
-
-    def report_reset(self, position: int) -> None:
-        """Report the running jobs that a reset to `position` repeats. It discards this queue."""
-        running = self.queue.leases(position, self.host.committer.end_position)
-        self._report(running, Reason.RESET, Cause(""))
-
-    def _report(self, ended: Sequence[Piece], reason: Reason, cause: Cause) -> None:
-        """Report that the events of ended leases will run again, unless they are to stop (I41)."""
-        stopping = NO_RUNS if self.stops is None else self.stops.positions
-        by_member = defaultdict[int, list[Piece]](list)
-        for start, stop, lease in ended:
-            member, why = self._holder(lease.member, reason, cause)
-            if start in self.queue.visible:
-                by_member[lease.member] += ((*run, lease) for run in stopping.gaps(start, stop))
-            elif self.borrowed is not None:  # The partition that has the event reports it.
-                worker = member.holder(self.host.partition, start) if member else None
-                passed_on = Cause("", worker=worker, reported_as=why)
-                self.borrowed.causes |= dict.fromkeys(range(start, stop), passed_on)
-        for member_id, own in by_member.items():
-            member, why = self._holder(member_id, reason, cause)
-            if member is None:
-                self.host.repeats.of_worker(self.name, why, cause.worker, (one[:2] for one in own))
-            else:
-                self.host.repeats.of_member(self.name, why, member, own)
-
-    def _holder(self, member_id: int, reason: Reason, cause: Cause) -> tuple[Member | None, Reason]:
-        """Return the member that had a started event, and the reason that applies to that member."""
-        if self._departing and member_id in self._departing:
-            return self._departing[member_id]
-        member = cause.member or self.grace.member(member_id)
-        if member is not None and self.grace.is_lost(member_id):
-            return member, member.loss
-        return member, Reason.INTERRUPTED if reason is Reason.RETURNED else reason
-
-    def _end(self, reason: Reason, cause: Cause, held: Held | None) -> list[Failure]:
-        """End the leases that `end_leases` was given, and return the failed deliveries."""
-        now = self.host.clock.instant()
-        if held is not None:
-            by_run = (self._end_run(reason, cause, held, run, now.wall_ms) for run in held.runs)
-            return [failure for failures in by_run for failure in failures]
-        if (member := cause.member) is None:
-            if self.borrowed:
-                self.borrowed.expire(self.pool.members, self.grace.is_lost)
-            return self.queue.expire(now, self.host.unit(), self.grace.is_lost)
-        self._departing = (self._departing or {}) | {member.id: (member, reason)}
-        if reason in _COUNTS_ATTEMPT or not member.cooperative:
-            self.leases.release(member.id, now.wall_ms)
-            return []
-        return self.leases.crash(member.id, now.wall_ms, self.host.unit())
-
-    def _end_run(
-        self, reason: Reason, cause: Cause, held: Held, run: Run, now_ms: int
-    ) -> list[Failure]:
-        """End the leases on one of the runs in `held`, and return the failed deliveries."""
-        lease = *run, cause.member.id if cause.member else PARENT, held.attempt
-        if reason in {Reason.NACKED, Reason.TIMED_OUT}:
-            return self.queue.fail(
-                *lease,
-                now_ms=now_ms,
-                unit=self.host.unit(),
-                delay_ms=held.delay_ms,
-                final=held.is_final,
-                counts=cause.counts,
-            )
-        if reason not in _COUNTS_ATTEMPT:
-            return self.leases.abort(*lease, now_ms=now_ms, unit=self.host.unit())
-        due_ms = now_ms + (held.delay_ms or 0)
-        self.leases.requeue(*lease, now_ms=due_ms, counts_attempt=_COUNTS_ATTEMPT[reason])
-        return []
-
     def release(self, member: Member, reason: Reason) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         self.return_requests.remove(member)
         if self.buffers is not None:
             self.buffers.remove(member)
         with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
-            self.end_leases(reason, Cause(_CRASHED, member=member))
+            self.endings.depart(member, reason)
         self.host.wake()
 
     def requeue(
@@ -480,11 +370,18 @@ class Group:
             self._turn = self._former_turn
             self.wait_for_members()
         held = self.queue.in_flight(member.id)
-        reason = Reason.RETURNED if cause == "unstarted" else Reason(cause)
-        of_member = Cause(_CRASHED, member=member)
-        if cause == "unstarted" and member.has_windows and not self.rules.is_ordered:
-            self.end_leases(reason, of_member, isolation.put_off(self.queue, runs, attempt))
-        self.end_leases(reason, of_member, Held(runs, attempt))
+        interrupted = Cause(Reason.INTERRUPTED, member=member)
+        if cause == "crashed":
+            self.endings.abort(
+                Cause(Reason.CRASHED, CRASH_TEXT, member=member), Held(runs, attempt)
+            )
+        elif cause == "interrupted":
+            self.endings.requeue(interrupted, Held(runs, attempt), has_started=True)
+        else:
+            if member.has_windows and not self.rules.is_ordered:
+                put_off = isolation.put_off(self.queue, runs, attempt)
+                self.endings.requeue(interrupted, put_off, has_started=None)
+            self.endings.requeue(interrupted, Held(runs, attempt), has_started=None)
         returned = held - self.queue.in_flight(member.id)
         if cause == "unstarted" and self.gate is not None:
             self.gate.refund(returned)
@@ -497,7 +394,8 @@ class Group:
     def requeue_unstarted(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
         """Requeue events that are known not to have started, keeping their attempt number."""
         held = self.queue.in_flight(member.id)
-        self.end_leases(Reason.UNSTARTED, Cause("", member=member), Held(runs, attempt))
+        cause = Cause(Reason.UNSTARTED, member=member)
+        self.endings.requeue(cause, Held(runs, attempt), has_started=False)
         if self.gate is not None:
             self.gate.refund(held - self.queue.in_flight(member.id))
         self.host.wake()
@@ -639,7 +537,7 @@ class Group:
         final: bool = False,
         counts: bool = True,
         error: ErrorTrace | None = None,
-        reported_as: Reason | None = None,
+        reported_as: Reason = Reason.NACKED,
         generation: int = 0,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
@@ -656,7 +554,7 @@ class Group:
         now = self.host.clock.instant()
         self.queue.started(position, position + 1, member.id, attempt, now.monotonic_ms)
         self.pool.note_finished(member.id)
-        cause = Cause(reason or "nack", error, counts or final, member, reported_as=reported_as)
+        cause = Cause(reported_as, reason or "nack", error, counts or final, member)
         if self.borrowed:
             how: LoanEnding = "rejected" if final else "failed" if counts else "postponed"
             end = LoanEnd(position, position + 1, attempt, how, delay_ms)
@@ -665,7 +563,7 @@ class Group:
         # A later correction would mistake a long delay from now for one from before the step.
         self.host.correct_retries(now.wall_ms)
         held = Held([(position, position + 1)], attempt, delay_ms, final)
-        if self.end_leases(Reason.NACKED, cause, held, outcome):
+        if self.endings.fail(cause, held, outcome):
             return
         if self._was_erased(held.runs):
             outcome(None)
@@ -771,34 +669,6 @@ class Group:
             self.queue.commit(start, stop)
         if self.rules.awaits_commits:
             self.host.wake()
-
-    def _record_failures(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
-        """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
-        host = self.host
-        error = cause.error if host.failures.is_enabled() else None
-        host.failures.write(self.name, self.saved, failures, cause, self.pool.members)
-        if self.stops is not None and failures:
-            failures = self.stops.spare(failures)
-            self.settle_stopped()
-            host.wake()
-            if not failures:
-                outcome(None)
-        rows = [
-            RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
-            for f in failures
-            if f.retry is not None
-        ]
-        dead = [
-            DeadLetter(self.name, self.saved.since_ms, f.position, f.attempt, cause.reason, error)
-            for f in failures
-            if f.retry is None
-        ]
-        self.log_retries(rows, outcome)
-        if dead:
-            host.on_dead_letters(dead)
-            outcome(None)
-        if failures:
-            host.wake()
 
 
 def _lease_lost(position: int, attempt: int) -> LeaseLost:

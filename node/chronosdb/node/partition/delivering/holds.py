@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum
 
-from chronosdb.node.partition.delivering.group import PARENT, Group
+from chronosdb.node.partition.delivering.endings import PARENT
+from chronosdb.node.partition.delivering.group import Group
 
 
 class Hold(StrEnum):

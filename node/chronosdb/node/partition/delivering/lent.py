@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from chronosdb.node.partition.delivering.failures import TIMED_OUT, Cause
-from chronosdb.node.partition.delivering.group import PARENT, Group
-from chronosdb.node.partition.delivering.reasons import Held, Reason
+from chronosdb.node.partition.delivering.endings import PARENT
+from chronosdb.node.partition.delivering.failures import Cause
+from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.reasons import Held
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
@@ -21,7 +22,6 @@ from chronosdb.wire.errors import ChronosError
 
 #: Only the parent ends these leases, so they last for a century.
 _LEASE_MS: Final = 100 * 365 * 86_400_000
-_REASONS: Final = {"crashed": Reason.WORKER_LOST, "unstarted": Reason.UNSTARTED}
 
 
 def lease_to_parent(group: Group, runs: RunSet) -> None:
@@ -42,10 +42,9 @@ def outstanding(group: Group) -> list[Run]:
 def fail(group: Group, end: LoanEnd, cause: Cause) -> None:
     """Retry or dead-letter events that have failed. The record of that also ends their loans."""
     cause = cause._replace(counts=end.how != "postponed")
-    reason = Reason.TIMED_OUT if cause.reason == TIMED_OUT.reason else Reason.NACKED
     for start, stop, attempt in _at_attempt(group, end):
         held = Held([(start, stop)], attempt, end.delay_ms, end.how == "rejected")
-        group.end_leases(reason, cause, held)
+        group.endings.fail(cause, held)
 
 
 def requeue(group: Group, ends: list[tuple[LoanEnd, Cause]], outcome: Outcome) -> None:
@@ -66,9 +65,11 @@ def requeue(group: Group, ends: list[tuple[LoanEnd, Cause]], outcome: Outcome) -
 def _requeue(group: Group, ends: Iterable[tuple[LoanEnd, Cause]]) -> None:
     for end, cause in ends:
         for start, stop, attempt in _at_attempt(group, end):
-            # No failure results from a crash, because no event is suspected when a group opens.
-            reason = _REASONS.get(end.how, Reason.INTERRUPTED)
-            group.end_leases(reason, cause, Held([(start, stop)], attempt))
+            held = Held([(start, stop)], attempt)
+            if end.how == "crashed":  # It is no failure: no event is suspected when a group opens.
+                group.endings.abort(cause, held)
+            else:
+                group.endings.requeue(cause, held, has_started=end.how != "unstarted")
     group.settle_stopped()  # A group without members gets no turn.
     group.host.wake()
 

@@ -1,4 +1,4 @@
-"""The reasons for which a lease ends without an ack; see `Group.end_leases`."""
+"""The reasons for which a lease ends without an ack; see `endings.py`."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ class Reason(StrEnum):
 
     #: The node knows that the events have not started.
     UNSTARTED = auto()
-    #: The member says so, and hands them back.
-    RETURNED = auto()
     NACKED = auto()
     #: The lease was neither settled nor renewed in time.
     TIMED_OUT = auto()
@@ -34,7 +32,7 @@ class Reason(StrEnum):
 
 
 #: The reasons for which a started job can run again.
-REPEATING: Final = tuple(one for one in Reason if one not in {Reason.UNSTARTED, Reason.RETURNED})
+REPEATING: Final = tuple(one for one in Reason if one is not Reason.UNSTARTED)
 
 
 class Held(NamedTuple):

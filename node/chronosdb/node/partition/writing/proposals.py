@@ -50,6 +50,10 @@ Outcome = Callable[[ChronosError | None], None]
 PublishOutcome = Callable[["Placement | ChronosError"], None]
 
 
+def ignore(_: ChronosError | None) -> None:
+    """Do nothing. This is the completion callback for log writes that nobody waits for."""
+
+
 class Placement(Struct, frozen=True):
     """The offsets assigned to the events of a published batch.
 
