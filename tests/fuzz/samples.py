@@ -70,6 +70,7 @@ PLACE = m.ReplayPlace(9, 3, 0)
 _COMMITTED = m.CommittedRange(0, 4096, 2)
 
 _FAILURE = m.FailedAttempt(1, 5, "bad", "", "", "", True, m.WorkerInfo("me", "m", "web-1", 7))
+_REPORTED = m.Reported(0, 1, "failed", 5, 2, "bad", m.ErrorTrace("E"))
 _OUTCOME = m.GroupOutcome("billing", "retrying", 2, 9, failures=[_FAILURE])
 _LOG = m.LogName("orders", 1, 0)
 _POINT = m.LogPoint(0, 0, 0, 0, 0)
@@ -128,6 +129,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Idle(2),
     m.Starting(2, 5, 9),
     m.Window(1, 2, 9, True),
+    m.Report(1, "orders", 0, "billing", 0, m.Reporter("c", "m", "h", 1), [_REPORTED]),
     m.EndPermits(2, 0, _RUNS, 0, True),
     m.Ack(1, 2, 0, _RUNS),
     m.Nack(1, 2, 0, 5, 1, 100, "no"),
@@ -215,6 +217,7 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.SplitReply(1, m.SplitStatus("orders", "copying", 2, 8, 10, 90, "")),
     m.TakenBack(2, 9),
     m.Sharing(2, True),
+    m.KeepsHistory(2, True),
     m.Inquire(2, 0, 1, True),
     m.AskLeases(2, 0, 1, 1, 5),
     m.StoryReply(1, m.GetReply(0, "fired", 5, 6, _BATCH), 3, 7, False, [_OUTCOME]),

@@ -38,8 +38,8 @@ _OPTIONS: Final = LogOptions()
 #: Each replica rewrites the logs of the topics of `keys.py` in its own time. The simulation's topic
 #: "entrances" has clients that the history does not record, and its own checks.
 UNDUMPED_TOPICS: Final = frozenset({"people", "people.dlq", "balances", "entrances", "growing"})
-#: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
-#: changes no delivery, and ROSTER and LOANS are judged by the second starts that they prevent.
+#: Transactions, erasures and compactions are judged by their effects, not by these records. FAILURE and
+#: ATTEMPTS change no delivery, and ROSTER and LOANS are judged by the second starts that they prevent.
 _BOOKKEEPING: Final = {
     Kind.ERASE,
     Kind.KEEP,
@@ -50,6 +50,7 @@ _BOOKKEEPING: Final = {
     Kind.RELAYED,
     Kind.ROSTER,
     Kind.LOANS,
+    Kind.ATTEMPTS,
     Kind.SEAL,
     Kind.CLOCK,
     Kind.HIDE,  # Only in what is left of a deleted topic, since split ones are not dumped.

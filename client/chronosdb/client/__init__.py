@@ -61,7 +61,9 @@ from chronosdb.wire.errors import (
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
     Access,
+    Attempt,
     ErasureStatus,
+    ErrorTrace,
     FailedAttempt,
     GroupControls,
     GroupInfo,
@@ -80,9 +82,11 @@ from chronosdb.wire.messages import (
     WebhookStatus,
     WorkerInfo,
 )
+from chronosdb.wire.traces import error_trace
 
 __all__ = [
     "Access",
+    "Attempt",
     "AuthAdmin",
     "AuthError",
     "BufferedPublisher",
@@ -98,6 +102,7 @@ __all__ = [
     "DeliveryBatch",
     "EraseResult",
     "ErasureStatus",
+    "ErrorTrace",
     "Event",
     "FailedAttempt",
     "GroupControls",
@@ -158,6 +163,7 @@ __all__ = [
     "check_reuse",
     "check_timing",
     "connect",
+    "error_trace",
     "on_signals",
     "prepare_event",
     "shared_threads",

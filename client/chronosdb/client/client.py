@@ -26,6 +26,8 @@ from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
+from chronosdb.client.consuming.reporting import Reporting
+from chronosdb.client.consuming.reports import Reports
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.lookup import ChangeResult, Lookup
@@ -144,6 +146,7 @@ class Client:
         self._ids = IdGenerator(seams)
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._shared = SharedFrames()
+        self._reports = Reports(cluster, tasks)
         self._isolation = IsolationLock()
         self._left_failures = LeftFailures()
         #: The buffers of the open subscriptions. `chronosdb.testing` waits for their renewals.
@@ -1011,7 +1014,8 @@ class Client:
         membership.begin(self._tasks)
         self._inboxes.append(inbox)
         sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
-        transactor = Transactor(sender, self._seams, inbox)
+        reporting = Reporting.of(self._reports, self._cluster.client_name, options, membership)
+        transactor = Transactor(sender, self._seams, inbox, reporting)
         subscription = Subscription(membership, inbox, transactor, self._tasks)
         failure = None
         try:
@@ -1023,7 +1027,7 @@ class Client:
         finally:
             self._inboxes.remove(inbox)
             subscription.interruptions.end(failure)
-            await membership.leave(failure)
+            await reporting.leave(failure)
 
     # ---- administration ----------------------------------------------------------------------
 
@@ -1177,7 +1181,7 @@ class Client:
                 unacknowledged events, of all members together. In a fair group, `key_rate` and
                 `key_concurrency` do the same for each key. `max_attempts`, `ack_timeout_ms`,
                 `backoff_ms` and `backoff_max_ms` replace the topic's, and `reconnect_grace_ms`
-                the node's.
+                the node's. With `history=True`, stories keep each attempt.
 
         Raises:
             NotFound: no such topic or group.

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeGuard
 
-from chronosdb.common.controls import RATES, check_control, check_controls
+from chronosdb.common.controls import RATES, SWITCH, check_control, check_controls
 from chronosdb.common.retention import cleanup_number
 from chronosdb.common.time_warning import warn_if_implausible
 from chronosdb.common.webhook_credentials import check_headers, secret_bytes
@@ -121,7 +121,9 @@ def check_group_settings(
     check_controls({}, [*settings, *names])
     numbers: dict[str, Any] = {name: v for name, v in settings.items() if v is not None}
     for name, value in numbers.items():
-        if isinstance(value, str) and name in RATES:
+        if name == "history":
+            numbers[name] = SWITCH.get(str(value).lower(), value)
+        elif isinstance(value, str) and name in RATES:
             with suppress(ValueError):
                 numbers[name] = float(value)
         elif isinstance(value, str):

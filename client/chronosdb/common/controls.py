@@ -20,7 +20,10 @@ _BOUNDS: Final[dict[str, tuple[float, int]]] = {
     "backoff_ms": (0, MAX_DELAY_MS),
     "backoff_max_ms": (0, MAX_DELAY_MS),
     "reconnect_grace_ms": (0, 3_600_000),
+    "history": (0, 1),
 }
+#: The words for the values of `history`.
+SWITCH: Final = {"true": 1, "on": 1, "1": 1, "false": 0, "off": 0, "0": 0}
 
 
 def check_controls(settings: Mapping[str, object], reset: Collection[str] = ()) -> None:
@@ -45,5 +48,6 @@ def check_control(name: str, value: object, what: str = "") -> None:
         kind = (
             f"{low:f} to {high:,} per second" if is_rate else f"a whole number, {low} to {high:,}"
         )
+        kind = "true or false" if name == "history" else kind
         hint = "; to stop deliveries, pause the group" if value == 0 and "_" not in name else ""
         raise InvalidArgument(f"{what or name} must be {kind}, not {value!r:.40}{hint}")

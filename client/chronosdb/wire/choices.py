@@ -31,6 +31,12 @@ if TYPE_CHECKING:
         "skipped",
         "finished",
     ]
+    #: How a job has ended, why one can be released, and how any attempt can end.
+    JobEnding: TypeAlias = Literal["succeeded", "failed", "retried"]
+    ReleaseReason: TypeAlias = Literal["interrupted", "nacked", "timed_out", "worker_lost"]
+    AttemptEnding: TypeAlias = Literal[
+        JobEnding, ReleaseReason, "started", "crashed", "unreported", "silent", "evicted"
+    ]
 else:
     AckLevel = Mode = GroupMode = EventState = FoundState = ActiveState = OutcomeState = str
-    IfPending = Until = str
+    IfPending = Until = JobEnding = ReleaseReason = AttemptEnding = str

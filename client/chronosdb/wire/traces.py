@@ -5,7 +5,7 @@ from __future__ import annotations
 import sysconfig
 from pathlib import Path
 from traceback import TracebackException, walk_tb
-from types import FrameType
+from types import FrameType, TracebackType
 from typing import Final
 
 from chronosdb.wire.limits import MAX_LABEL_CHARS, MAX_REASON_CHARS, MAX_TRACEBACK_CHARS
@@ -17,15 +17,24 @@ _OMITTED: Final = "\n[...]\n"
 
 
 def trace_of(error: BaseException) -> ErrorTrace:
-    """Describe an exception. Its place is the innermost frame of the application's own code."""
-    kind = type(error)
-    prefix = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
-    place = ""
-    if frames := list(walk_tb(error.__traceback__)):
-        frame, line = min(reversed(frames), key=lambda one: _foreignness(one[0]))
-        place = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
+    """Describe an exception, with its traceback."""
     entries = TracebackException.from_exception(error).format()
     text = "".join(_shortened(entry, _ENTRY_CHARS) for entry in entries)
+    return error_trace(type(error), error.__traceback__, text)
+
+
+def error_trace(
+    kind: type[BaseException], traceback: TracebackType | None, text: str = ""
+) -> ErrorTrace:
+    """Describe an exception by its type and its place, with `text` as its traceback.
+
+    The place is the innermost frame of the application's own code.
+    """
+    prefix = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
+    place = ""
+    if frames := list(walk_tb(traceback)):
+        frame, line = min(reversed(frames), key=lambda one: _foreignness(one[0]))
+        place = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
     return bounded_trace(prefix + kind.__qualname__, place, text)
 
 

@@ -1042,6 +1042,7 @@ export interface components {
          *         key_rate: The deliveries per second of each key, in a fair group.
          *         key_concurrency: The unacknowledged events of each key, in a fair group.
          *         reconnect_grace_ms: How long leases outlast a broken connection; None for the node's setting.
+         *         history: Whether stories keep each attempt, with its worker and its times.
          */
         GroupControls: {
             /** @description Whether the group is paused. */
@@ -1070,6 +1071,8 @@ export interface components {
             key_concurrency: number | null;
             /** @description How long leases outlast a broken connection; null for the node's. */
             reconnect_grace_ms: number | null;
+            /** @description Whether stories keep each attempt, with its worker and its times. */
+            history: boolean;
         };
         /**
          * GroupChange
@@ -1078,7 +1081,7 @@ export interface components {
         GroupChange: {
             /** @description Settings by name: `rate`, `concurrency`, `key_rate`, `key_concurrency`, or a retry setting such as `max_attempts`. Durations may be text such as "5m". */
             settings: {
-                [key: string]: number | string | null;
+                [key: string]: boolean | number | string | null;
             };
         };
         /**
@@ -1165,6 +1168,9 @@ export interface components {
          *         stop_ts: When a stop of its running attempt was requested. The state is "running" until
          *             the handler has ended, and then "stopped", or "acked" if the handler finished first.
          *         stopped_by: The user who requested that stop.
+         *         ended_as: "failed" if it is dead or its worker has reported that; "retried" if the worker
+         *             has sent a new event in its place; "succeeded" after any other ack; otherwise None.
+         *         attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
          */
         GroupOutcome: {
             /** @description The consumer group's name. */
@@ -1201,6 +1207,10 @@ export interface components {
             stop_ts: number | null;
             /** @description The user who requested that stop. */
             stopped_by: string | null;
+            /** @description How the job has ended: succeeded, failed or retried; otherwise null. */
+            ended_as: string | null;
+            /** @description The last ten attempts that have ended, if the group has `history`. */
+            attempts: components["schemas"]["Attempt"][];
         };
         /**
          * WorkerInfo
@@ -1221,7 +1231,7 @@ export interface components {
         };
         /**
          * FailedAttempt
-         * @description A delivery that was nacked, timed out or crashed its consumer.
+         * @description A delivery that was nacked, timed out, crashed its consumer, or was reported as failed.
          *
          *     The exception's type, place and traceback are empty if the consumer reported none. `counts` is
          *     false if the attempt did not count towards `max_attempts`.
@@ -1247,6 +1257,33 @@ export interface components {
             traceback: string;
             /** @description Whether the attempt counts towards `max_attempts`. */
             counts: boolean;
+            /** @description The member that has or had the event, if known. */
+            worker: components["schemas"]["WorkerInfo"] | null;
+        };
+        /**
+         * Attempt
+         * @description An attempt that has ended, in a group with the setting `history`.
+         *
+         *     Attributes:
+         *         ended_as: "succeeded", "failed" or "retried"; "started" if it was acked before it ran, and
+         *             has reported no end; or else the reason for a repeat, such as "nacked" or "worker_lost".
+         *         started_ts: When it began, in epoch ms; None if that is not known.
+         *         is_exact: Whether the worker has measured the times. Otherwise they are those of its lease.
+         */
+        Attempt: {
+            /**
+             * Format: int64
+             * @description The attempt's number.
+             */
+            attempt: number;
+            /** @description How it has ended: as a job does, or with the reason for a repeat. */
+            ended_as: string;
+            /** @description When it began, in epoch ms, if that is known. */
+            started_ts: number | null;
+            /** @description How long it ran, if that is known. */
+            duration_ms: number | null;
+            /** @description Whether the worker has measured the times, which are otherwise its lease's. */
+            is_exact: boolean;
             /** @description The member that has or had the event, if known. */
             worker: components["schemas"]["WorkerInfo"] | null;
         };

@@ -73,6 +73,8 @@ class Failure:
     retry: Retry | None
     #: The consumer that had the event.
     member: int = field(default=0, compare=False)
+    #: As in its `Lease`.
+    leased_ms: int = field(default=0, compare=False)
 
 
 class _Departure(NamedTuple):
@@ -804,7 +806,8 @@ class GroupQueue:
         failures = _next(lease.failures)
         if self.policy.exhausted(ATTEMPTS_MAX if final else failures):
             self._parked.add(start, stop)
-            return [Failure(at, lease.attempt, None, lease.member) for at in range(start, stop)]
+            held = lease.member, lease.leased_ms
+            return [Failure(at, lease.attempt, None, *held) for at in range(start, stop)]
         if delay_ms is None:
             delay_ms = self.policy.delay_ms(failures, unit)
         retry = Retry(_next(lease.attempt), now_ms + delay_ms, failures)

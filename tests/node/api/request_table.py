@@ -14,6 +14,7 @@ EFFECTS = [m.TopicEffects(f"v{verb}", bytes([verb]), BATCH) for verb in range(4)
 EFFECT_NEEDS = (
     "publish topic v0, publish topic v1, change topic v1, change topic v2, change topic v3"
 )
+FAILED = m.Reported(0, 1, "failed", 0, None)
 LOG = m.LogName("idle", 2, 0)
 DAILY = m.Timetable(None, 86_400_000, "UTC", "skip", "first", START_MS + 86_400_000, None, 0)
 SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
@@ -67,6 +68,7 @@ REQUESTS = [
     (m.Extend(0, SUBSCRIPTION, 0, RUNS, 1, 1), "consume group t g"),
     (m.Release(0, SUBSCRIPTION, 0, RUNS, 1, "unstarted"), "consume group t g"),
     (m.Claim(0, SUBSCRIPTION, 0, RUNS, 1), "consume group t g"),
+    (m.Report(0, "t", 0, "g", 0, m.Reporter("c", "m", "h", 1), [FAILED]), "consume group t g"),
     (m.Recall(0, SUBSCRIPTION, 1), "consume session"),
     (m.Window(0, SUBSCRIPTION, None, False), "consume session"),
     (m.Unsubscribe(0, SUBSCRIPTION), "consume session"),

@@ -109,7 +109,9 @@ async def test_a_story_reads_the_marks_of_all_groups_once(clock, monkeypatch):
     marks = Outcomes.marks
     async with topic_broker(clock) as (node, _), node.library() as db:
         await fail_in_groups(db, 5)
-        monkeypatch.setattr(Outcomes, "marks", lambda *args: scans.append(args) or marks(*args))
+        monkeypatch.setattr(
+            Outcomes, "marks", lambda *args, **more: scans.append(args) or marks(*args, **more)
+        )
         story = await db.story("t", "a")
         assert [len(one.failures) for one in story.groups] == [1] * 5
         assert len(scans) == 1

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from chronosdb.node.partition.stored import producer_records, records, relay_records
+from chronosdb.node.partition.stored import attempts, producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.hiding import Hidden, hide
@@ -50,6 +50,7 @@ def example_records() -> list[Draft]:
     runs = records.pack_runs([(0, 1)])
     error = ErrorTrace("E", "f:1", "")
     offset = relay_records.KafkaEntry(LogName("t", 8, 0), b"", b"", records.Group("g", 5))
+    attempt = attempts.Row(0, 1, T_MS, 9, attempts.CODES["nacked"], is_exact=True)
     moved = due({2: T_MS + 9000})
     return [
         records.epoch_start("n1", T_MS, 1),
@@ -80,6 +81,7 @@ def example_records() -> list[Draft]:
         records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
         *hide(Hidden(2, PendingSet(), PendingSet()), 100, second, 1),
         records.loans(records.LoanChange("g", [records.LoanEnd(0, 1, 1, "failed", 9)]), second, 1),
+        attempts.draft(attempts.Attempts("g", [(None, attempts.pack([attempt]))]), second, 1),
         records.seal(second, 1),
     ]
 

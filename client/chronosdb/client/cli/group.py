@@ -95,7 +95,8 @@ def resume(app: App, topic: str, name: str) -> None:
     multiple=True,
     callback=parsed_by(parse_header),
     help="Replace a retry setting of the topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
-    " backoff_max_ms; or the node's reconnect_grace_ms. Repeatable.",
+    " backoff_max_ms; or the node's reconnect_grace_ms. With history=true, stories keep each"
+    " attempt. Repeatable.",
 )
 @click.option(
     "--reset",
@@ -294,7 +295,7 @@ def _control_rows(controls: GroupControls) -> list[tuple[str, object]]:
     settings = [
         (name, f"{value:.9g}/s" if isinstance(value, float) else value)
         for name, value in struct_json(controls).items()
-        if value is not None and not name.startswith("pause")
+        if value is not None and value is not False and not name.startswith("pause")
     ]
     return [("state", state), *settings]
 

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
-from chronosdb.client import FailedAttempt, GroupOutcome, WorkerInfo
+from chronosdb.client import Attempt, FailedAttempt, GroupOutcome, WorkerInfo
 from chronosdb.client.cli.values import format_time, struct_json
+
+_REPORTED: Final[dict[tuple[str, str | None], str]] = {
+    ("acked", "failed"): "acked, but the job failed",
+    ("acked", "retried"): "acked, and retried as a new event",
+}
 
 
 def outcome_as_json(outcome: GroupOutcome) -> dict[str, Any]:
     """Convert an outcome to its `--json` form."""
-    return _with_worker(outcome) | {"failures": list(map(_with_worker, outcome.failures))}
+    return _with_worker(outcome) | {
+        "failures": list(map(_with_worker, outcome.failures)),
+        "attempts": list(map(_with_worker, outcome.attempts)),
+    }
 
 
 def summary(outcome: GroupOutcome) -> str:
     """Describe an outcome in one line, without its failures."""
-    parts: list[str] = [outcome.state]
+    parts: list[str] = [_REPORTED.get((outcome.state, outcome.ended_as), outcome.state)]
     if outcome.attempt:
         parts.append(f"attempt {outcome.attempt}")
     if outcome.next_ts is not None:
@@ -43,10 +51,15 @@ def summary(outcome: GroupOutcome) -> str:
 def outcome_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
     """Describe an outcome with its failures, and the last traceback."""
     traceback = next((one.traceback for one in reversed(outcome.failures) if one.traceback), "")
+    reported = outcome.failures[-1] if outcome.failures and outcome.ended_as == "failed" else None
     return [
         ("group", f"{outcome.group}: {summary(outcome)}"),
-        *((f"  attempt {one.attempt} ", _failure(one)) for one in outcome.failures),
+        *(
+            (f"  attempt {one.attempt} ", _failure(one, is_reported=one is reported))
+            for one in outcome.failures
+        ),
         *traceback_rows("  traceback", traceback),
+        *(("" if n else "  history", _attempt(one)) for n, one in enumerate(outcome.attempts)),
     ]
 
 
@@ -55,9 +68,21 @@ def traceback_rows(name: str, traceback: str) -> list[tuple[str, object]]:
     return [("" if n else name, line) for n, line in enumerate(traceback.splitlines())]
 
 
-def _failure(failure: FailedAttempt) -> str:
+def _attempt(attempt: Attempt) -> str:
+    parts = [f"attempt {attempt.attempt}: {attempt.ended_as}"]
+    if attempt.started_ts is not None:
+        parts.append(f"began {format_time(attempt.started_ts)}")
+    if attempt.duration_ms is not None:
+        verb = "ran" if attempt.is_exact else "leased"
+        parts.append(f"{verb} for {attempt.duration_ms / 1000:.3f} s")
+    if attempt.worker is not None:
+        parts.append(f"on {_worker(attempt.worker)}")
+    return ", ".join(parts)
+
+
+def _failure(failure: FailedAttempt, *, is_reported: bool) -> str:
     where = "" if failure.worker is None else f" on {_worker(failure.worker)}"
-    verb = "failed" if failure.counts or failure.error_type else "postponed"
+    verb = "failed" if failure.counts or failure.error_type or is_reported else "postponed"
     return f"{verb} {format_time(failure.failed_ts)}{where}: {failure.reason}"
 
 
@@ -65,5 +90,5 @@ def _worker(worker: WorkerInfo) -> str:
     return f"{worker.host} (pid {worker.pid})" if worker.host else worker.client
 
 
-def _with_worker(value: GroupOutcome | FailedAttempt) -> dict[str, Any]:
+def _with_worker(value: GroupOutcome | FailedAttempt | Attempt) -> dict[str, Any]:
     return struct_json(value) | {"worker": value.worker and struct_json(value.worker)}

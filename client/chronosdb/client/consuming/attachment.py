@@ -27,6 +27,7 @@ from chronosdb.client.network.downlink import FIRST_WINDOW_BYTES
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_LABEL_CHARS
+from chronosdb.wire.messages.reports import MAX_TIMINGS, TIMING
 
 #: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
@@ -55,6 +56,11 @@ class SubscriptionOptions:
     pid: int = 0
     slots: int = 0
     reserves: bool = False
+
+    @property
+    def host_label(self) -> str:
+        """The host, within the limits of a message."""
+        return self.host[:MAX_LABEL_CHARS].encode(errors="replace").decode()
 
 
 class Source(NamedTuple):
@@ -88,6 +94,7 @@ class Attachment:
         #: Whether the node supports releases, claims and idle reports.
         self.cooperative = connection.welcome.feature_level >= _COOPERATIVE_LEVEL
         self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
+        self.can_report = connection.welcome.feature_level >= m.Report.level
         #: Whether leases can move from and to this node.
         self.can_resume = connection.welcome.feature_level >= m.HeldLeases.level
         #: `epochs`: this node's leader epoch in each partition. `deposed`: the partitions for which
@@ -120,6 +127,9 @@ class Attachment:
         self._granting = 0
         self._credit_queued = False
         self._bytes = ByteCredits()
+        #: Whether the node wants the times of attempts, and those that the queued Acks carry.
+        self.keeps_history = False
+        self._timings: dict[ResponseFuture, bytearray] = {}
 
     @property
     def is_live(self) -> bool:
@@ -160,7 +170,7 @@ class Attachment:
                 cooperative=self.cooperative,
                 buffer_bytes=options.buffer_bytes,
                 stall_ms=options.stall_ms,
-                host=options.host[:MAX_LABEL_CHARS].encode(errors="replace").decode(),
+                host=options.host_label,
                 pid=options.pid,
                 inquiries=True,
                 resumes=True,
@@ -170,6 +180,7 @@ class Attachment:
                 permits=self.connection.welcome.feature_level >= m.EndPermits.level,
                 windows=options.slots > 0,
                 first_bytes=first_bytes,
+                times=True,
             )
         )
 
@@ -233,6 +244,12 @@ class Attachment:
         queued.append(run)
         return reply
 
+    def add_timings(self, reply: ResponseFuture, timings: bytes | bytearray) -> None:
+        """Add `TIMING` rows to the queued ack that `reply` belongs to, as far as they fit."""
+        if not reply.resolved:
+            rows = self._timings.setdefault(reply, bytearray())
+            rows += timings[: MAX_TIMINGS * TIMING.size - len(rows)]
+
     def nack(self, source: Source, position: int, attempt: int, verdict: Verdict) -> ResponseFuture:
         """Request redelivery of one event, or its dead-lettering."""
         partition, since_ms = source
@@ -263,13 +280,27 @@ class Attachment:
             )
         )
 
-    def release(self, source: Source, runs: list[Run], attempt: int, cause: m.ReleaseCause) -> None:
+    def release(
+        self,
+        source: Source,
+        runs: list[Run],
+        attempt: int,
+        cause: m.ReleaseCause,
+        reported_as: str | None = None,
+    ) -> None:
         """Return events to the group without waiting. During an outage, the request is repeated."""
         partition, since_ms = source
 
         def release(request: int) -> m.Release:
             return m.Release(
-                request, self.subscription, partition, encode_runs(runs), attempt, cause, since_ms
+                request,
+                self.subscription,
+                partition,
+                encode_runs(runs),
+                attempt,
+                cause,
+                since_ms,
+                reported_as,
             )
 
         self.insist(partition, lambda: self.connection.send_request(release))
@@ -356,7 +387,8 @@ class Attachment:
             background = reply not in self._awaited
             self._awaited.discard(reply)
             partition, since_ms = source
-            return m.Ack(request, self.subscription, partition, runs, since_ms, background)
+            timings = bytes(self._timings.pop(reply, b""))
+            return m.Ack(request, self.subscription, partition, runs, since_ms, background, timings)
 
         reply = self.connection.send_deferred(make)
         if not reply.resolved:  # A request that failed immediately is never encoded.

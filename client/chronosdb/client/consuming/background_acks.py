@@ -29,6 +29,9 @@ class BackgroundAcks:
         self._attached = attached
         self._sent: dict[ResponseFuture, tuple[Source, list[Run]]] = {}
         self._unsent: defaultdict[Source, list[Run]] = defaultdict(list)
+        #: For a group that keeps a history: the times of those acks' attempts.
+        self._sent_timings: dict[ResponseFuture, bytearray] = {}
+        self._unsent_timings: dict[Source, bytearray] = {}
         self._postponed = Signal()
         self._answered = Signal()
 
@@ -36,13 +39,16 @@ class BackgroundAcks:
         """Tell whether any ack is unconfirmed."""
         return bool(self._sent or self._unsent)
 
-    def add(self, source: Source, run: Run) -> None:
+    def add(self, source: Source, run: Run, timings: bytes = b"") -> None:
         """Send the ack of a range of events, now or when its partition has a leader again."""
         attachment = self._attached(source.partition)
         if attachment is None:
-            self._postpone(source, [run])
+            self._postpone(source, [run], timings)
             return
         reply = attachment.ack_in_background(source, run)
+        if timings:
+            attachment.add_timings(reply, timings)
+            self._sent_timings.setdefault(reply, bytearray()).extend(timings)
         if (sent := self._sent.get(reply)) is not None:
             sent[1].append(run)
         else:
@@ -62,7 +68,7 @@ class BackgroundAcks:
             await anyio.sleep(_RETRY_S)
             for source in [one for one in self._unsent if self._attached(one.partition)]:
                 for run in merged(self._unsent.pop(source)):
-                    self.add(source, run)
+                    self.add(source, run, bytes(self._unsent_timings.pop(source, b"")))
 
     async def flush(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` seconds for all acks to be confirmed."""
@@ -77,16 +83,19 @@ class BackgroundAcks:
             return
         logger.warning("acks were not confirmed within %g s; events may be redelivered", timeout_s)
 
-    def _postpone(self, source: Source, runs: list[Run]) -> None:
+    def _postpone(self, source: Source, runs: list[Run], timings: bytes | bytearray) -> None:
         """Keep acks that could not be delivered for `run` to retry."""
         self._unsent[source] += runs
+        if timings:
+            self._unsent_timings.setdefault(source, bytearray()).extend(timings)
         self._postponed.fire()
 
     def _on_response(self, reply: ResponseFuture, response: m.Answer) -> None:
         source, runs = self._sent.pop(reply)
+        timings = self._sent_timings.pop(reply, b"")
         if isinstance(response, m.Failed):
             if response.retryable:
-                self._postpone(source, runs)
+                self._postpone(source, runs, timings)
             else:
                 logger.warning("an ack failed, so events may be redelivered: %r", response.message)
         self._answered.fire()

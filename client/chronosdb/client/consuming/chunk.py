@@ -16,6 +16,7 @@ from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.messages.consuming import NEEDS_CLAIM, PERMITTED, RUNS_ALONE
+from chronosdb.wire.messages.reports import MAX_DURATION_MS
 
 #: The values of `Chunk.marks`. An OPEN event is not settled yet. A SETTLED one was acked, nacked or
 #: released. An EXPIRED one has lost its lease.
@@ -209,6 +210,17 @@ class Chunk:
             if index not in self.reserved and (at := bisect_right(firsts, index)):
                 yield self.started_s[firsts[at - 1]], self.positions[index]
 
+    def times(self, index: int, now_s: float) -> tuple[int, int] | None:
+        """Return when an event started on the node's clock, and for how many ms it has run."""
+        if index in self.reserved:
+            return None
+        first = next((at for at in range(index, -1, -1) if at in self.started_s), None)
+        if first is None:
+            return None
+        started_s = self.started_s[index] = self.started_s[first]  # The next search ends here.
+        duration_ms = min(max(0, round(1000 * (now_s - started_s))), MAX_DURATION_MS)
+        return round(self.attachment.clock.at(started_s)), duration_ms
+
     def waits_for_slot(self) -> bool:
         """Tell whether the application has yet to get to a movable event, even one that has moved."""
         return any(self.marks[index] != SETTLED for index in self.movable & self.reserved)
@@ -235,11 +247,22 @@ class Chunk:
             positions[self.attempts[index]].append(self.positions[index])
         return {attempt: runs_of(some) for attempt, some in positions.items()}
 
-    def release(self, indices: Iterable[int], cause: m.ReleaseCause) -> None:
-        """Return events to the group. On a node too old for that, their leases expire instead."""
-        if self.attachment.cooperative:
-            for attempt, runs in self.leases(indices).items():
-                self.attachment.release(self.source, runs, attempt, cause)
+    def release(
+        self, indices: Iterable[int], cause: m.ReleaseCause, reported_as: str | None = None
+    ) -> None:
+        """Return events to the group. On a node too old for that, their leases expire instead.
+
+        Reserved events go back as unstarted, whatever the `cause`.
+        """
+        if not self.attachment.cooperative:
+            return
+        if cause != "unstarted" and self.reserved:
+            indices = set(indices)
+            unstarted = indices & self.reserved
+            self.release(sorted(unstarted), "unstarted")
+            indices = sorted(indices - unstarted)
+        for attempt, runs in self.leases(indices).items():
+            self.attachment.release(self.source, runs, attempt, cause, reported_as)
 
 
 class Choice(msgspec.Struct, frozen=True):

@@ -6,19 +6,22 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from types import TracebackType
-from typing import Protocol, Self, overload
+from typing import Final, Protocol, Self, overload
 
 import anyio
 
 from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
-from chronosdb.client.consuming.outcomes import Verdict, verdict
+from chronosdb.client.consuming.outcomes import Ending, Verdict, ending, verdict
 from chronosdb.client.transaction import TransactionBlock
 from chronosdb.common.arguments import span_ms
-from chronosdb.wire.errors import ChronosError, LeaseLost
+from chronosdb.wire.choices import JobEnding, ReleaseReason
+from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS
-from chronosdb.wire.messages import ReleaseCause
+from chronosdb.wire.messages import ErrorTrace, ReleaseCause
+
+_RELEASE_REASONS: Final = ("interrupted", "nacked", "timed_out", "worker_lost")
 
 
 class Settler(Protocol):
@@ -48,8 +51,17 @@ class Settler(Protocol):
         Return LeaseLost errors for events that this consumer no longer holds.
         """
 
-    def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
+    def release(
+        self,
+        event: Slice,
+        reason: str,
+        cause: ReleaseCause = "interrupted",
+        reported_as: str | None = None,
+    ) -> None:
         """Return a delivery to the group. A node too old for that gets a nack with `reason`."""
+
+    def report(self, event: Slice, ending: Ending) -> None:
+        """Report how a delivery has ended, and acknowledge it, both in the background."""
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Nack deliveries without waiting for the response."""
@@ -214,6 +226,34 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         self._settler.ack_soon(self._slice)
 
+    @property
+    def can_report(self) -> bool:
+        """Whether the node is new enough for `report`, which otherwise only acks."""
+        return self._chunk.attachment.can_report
+
+    @property
+    def has_history(self) -> bool:
+        """Whether the group has the setting `history`, so that a success is worth a `report` too."""
+        return self._chunk.attachment.keeps_history
+
+    def report(
+        self,
+        ended_as: JobEnding,
+        reason: str = "",
+        *,
+        error: BaseException | ErrorTrace | None = None,
+    ) -> None:
+        """Do as `ack_nowait`, and record in the event's story how its job has ended.
+
+        Use "failed" for a job that is not to run again, and "retried" if another event takes its
+        place. `reason` and `error` are as for `nack`. After `start(ack=True)`, call this when the
+        job ends, even if the `consume` block has ended. Closing the client waits for the report.
+        """
+        self._report(ending(ended_as, reason, error))
+
+    def _report(self, how: Ending) -> None:
+        self._settler.report(self._slice, how)
+
     def _is_cut_short(self) -> bool:
         """Tell whether the work was stopped or has failed, so that `ack_nowait` would not ack."""
         return self._index in self._chunk.aborted
@@ -222,11 +262,21 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """Count the event as acked, because another thread has queued its `ack_nowait`."""
         self._chunk.acked.add(self._index)
 
-    def release(self) -> None:
-        """Return the event to the group for immediate redelivery, without counting a failure."""
-        self._settler.release(self._slice, "released")
+    def release(self, reason: ReleaseReason = "interrupted") -> None:
+        """Return the event to the group for immediate redelivery, without counting a failure.
 
-    async def dead_letter(self, reason: str = "", *, error: BaseException | None = None) -> None:
+        If it has started, the repeat is reported with `reason`: "interrupted", "nacked",
+        "timed_out" or "worker_lost".
+        """
+        if reason not in _RELEASE_REASONS:
+            choices = ", ".join(_RELEASE_REASONS)
+            raise InvalidArgument(f"reason must be one of {choices}, not {reason!r:.40}")
+        reported_as = None if reason == "interrupted" else reason
+        self._settler.release(self._slice, "released", "interrupted", reported_as)
+
+    async def dead_letter(
+        self, reason: str = "", *, error: BaseException | ErrorTrace | None = None
+    ) -> None:
         """Move the event to the dead-letter topic, whatever attempts it has left.
 
         An event that is already in a dead-letter topic is retried instead.

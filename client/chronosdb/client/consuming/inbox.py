@@ -201,12 +201,18 @@ class Inbox:
         self._free(chunk, sum(chunk.lose(index, index + 1) for index in lost))
         return kept
 
-    def release(self, chunk: Chunk, indices: Iterable[int], cause: m.ReleaseCause) -> None:
+    def release(
+        self,
+        chunk: Chunk,
+        indices: Iterable[int],
+        cause: m.ReleaseCause,
+        reported_as: str | None = None,
+    ) -> None:
         """Return events that the application took to the group, unless they are no longer open."""
         unsettled = [index for index in indices if chunk.marks[index] == OPEN]
         if cause != "unstarted":
-            self.losses.add(cause, chunk, unsettled)
-        chunk.release(unsettled, cause)
+            self.losses.add(reported_as or cause, chunk, unsettled)
+        chunk.release(unsettled, cause, reported_as)
         self.settle([Slice(chunk, *run) for run in runs_of(unsettled)])
 
     def release_buffer(self, keep: int = 0) -> None:

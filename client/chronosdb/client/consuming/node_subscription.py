@@ -102,6 +102,7 @@ class NodeSubscription:
     def _unsubscribe(self, attachment: Attachment, cause: m.ReleaseCause) -> ResponseFuture:
         for chunk in self._inbox.leases:
             if chunk.attachment is attachment:
+                chunk.is_recalled = True
                 chunk.release(chunk.held(), cause)
         return attachment.unsubscribe()
 
@@ -169,20 +170,11 @@ class NodeSubscription:
     def _receive(self, attachment: Attachment, message: Push) -> None:
         """Handle a message that the node pushes: a delivery, or a request about earlier ones."""
         if isinstance(message, m.Deliver):
-            attachment.idle = False
-            age_s = attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
-            attachment.age_s = age_s
-            attachment.note_delivery(len(message.batch))
-            self._resumer.receive(message, attachment)
-            if (starts := attachment.starts) is not None:
-                # The attempts are two bytes each, so this counts the events.
-                starts.received += len(message.attempts) // 2
-                starts.note_delivery(age_s)
-                if attachment.window is not None:
-                    attachment.window.note_delivery(starts.received)
-            self._inbox.outdate_windows()
+            self._take_delivery(attachment, message)
         elif isinstance(message, m.Sharing):
             self._note_sharing(attachment, message)
+        elif isinstance(message, m.KeepsHistory):
+            attachment.keeps_history = message.is_kept
         elif isinstance(message, m.TakenBack):
             self._drop_taken_back(attachment, message.first)
         elif isinstance(message, m.Inquire) and message.stop:
@@ -229,6 +221,20 @@ class NodeSubscription:
             self._changed()
             self.return_credits()
         return attachment
+
+    def _take_delivery(self, attachment: Attachment, message: m.Deliver) -> None:
+        attachment.idle = False
+        age_s = attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
+        attachment.age_s = age_s
+        attachment.note_delivery(len(message.batch))
+        self._resumer.receive(message, attachment)
+        if (starts := attachment.starts) is not None:
+            # The attempts are two bytes each, so this counts the events.
+            starts.received += len(message.attempts) // 2
+            starts.note_delivery(age_s)
+            if attachment.window is not None:
+                attachment.window.note_delivery(starts.received)
+        self._inbox.outdate_windows()
 
     def _note_sharing(self, attachment: Attachment, message: m.Sharing) -> None:
         changed = self._inbox.outdate_windows

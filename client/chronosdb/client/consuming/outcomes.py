@@ -6,10 +6,12 @@ from traceback import format_exception_only
 from typing import NamedTuple
 
 from chronosdb.common.arguments import span_ms
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.messages import ErrorTrace
-from chronosdb.wire.traces import bounded_reason, trace_of
+from chronosdb.wire.messages.reports import OUTCOMES
+from chronosdb.wire.traces import bounded_reason, bounded_trace, trace_of
 
 
 class RetryLater(Exception):
@@ -45,18 +47,42 @@ class Verdict(NamedTuple):
     error: ErrorTrace | None = None
 
 
+class Ending(NamedTuple):
+    """How an attempt has ended, as in `wire.messages.Reported`."""
+
+    ended_as: str
+    reason: str = ""
+    error: ErrorTrace | None = None
+
+
+def ending(ended_as: str, reason: str, error: BaseException | ErrorTrace | None) -> Ending:
+    """Validate the arguments of a report, and fit its texts into their limits."""
+    if ended_as not in OUTCOMES:
+        raise InvalidArgument(
+            f"ended_as must be one of {', '.join(OUTCOMES)}, not {ended_as!r:.40}"
+        )
+    if ended_as == "succeeded" and (reason or error is not None):
+        raise InvalidArgument('a reason or an error needs ended_as="failed" or "retried"')
+    how = verdict(reason, error=error)
+    return Ending(ended_as, how.reason, how.error)
+
+
 def verdict(
     reason: str,
     delay: Duration | None = None,
     *,
     final: bool = False,
     counts: bool = True,
-    error: BaseException | None = None,
+    error: BaseException | ErrorTrace | None = None,
 ) -> Verdict:
     """Validate the arguments of a nack, and fit its texts into their limits."""
     delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
     if not isinstance(reason, str):
         raise TypeError(f"reason must be a str, not {type(reason).__name__}")
+    if isinstance(error, ErrorTrace):
+        given = bounded_trace(error.error_type, error.error_place, error.traceback)
+        reason, trace = bounded_reason(reason or error.error_type, given)
+        return Verdict(delay_ms, reason, final, bool(counts), trace)
     if not isinstance(error, BaseException | None):
         raise TypeError(f"error must be an exception, not {type(error).__name__}")
     if error is not None and not reason:

@@ -14,13 +14,14 @@ import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import OPEN, Choice, Chunk, Slice
+from chronosdb.client.consuming.chunk import OPEN, SETTLED, Choice, Chunk, Slice
 from chronosdb.client.consuming.claims import claim, start_unclaimed
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.interruptions import Interruptions
 from chronosdb.client.consuming.membership import Membership
-from chronosdb.client.consuming.outcomes import Verdict
+from chronosdb.client.consuming.outcomes import Ending, Verdict
+from chronosdb.client.consuming.reporting import timings
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
@@ -65,6 +66,7 @@ class Subscription:
     def __init__(
         self, membership: Membership, inbox: Inbox, transactor: Transactor, tasks: TaskGroup
     ) -> None:
+        self._reporting = transactor.reporting
         self.interruptions = Interruptions(self, inbox, tasks)
         self._transactor = transactor
         self._membership = membership
@@ -260,34 +262,39 @@ class Subscription:
             await self._transactor.sender.commit((event,), EffectList())
         except ChronosError as error:
             if not error.retryable:
-                self.release(event, "released")
+                self.release(event, "released", "unstarted")
                 if isinstance(error, LeaseLost):
                     return False
                 raise
             # The ack may have been committed, and then nobody else would run the event. So let it
             # start.
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
+            self._settle((event,))  # First, so that the ack has no times.
             self.ack_soon(event)
+        event.chunk.started_s[event.start] = self._now()
         self._settle((event,))
         return True
 
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge events and wait until the ack is durable; see `Delivery.ack`."""
         runs: defaultdict[Source, list[Run]] = defaultdict(list)
+        timed: dict[Source, bytearray] = {}
         for part in slices:
             runs[part.chunk.source] += part.runs()
+            if part.chunk.attachment.keeps_history:
+                timed.setdefault(part.chunk.source, bytearray()).extend(timings(part, self._now()))
         self._settle(slices)
         acking = self._membership.resumer.acking
         acking[call := object()] = slices
         try:
-            await self._membership.retry(lambda: self._ack_once(runs))
+            await self._membership.retry(lambda: self._ack_once(runs, timed))
         except BaseException as error:
             # The events are marked as settled, so nothing else would ack them and they would run
             # again. Keep trying in the background.
             if not self._inbox.ended and (not isinstance(error, ChronosError) or error.retryable):
                 for source, own in runs.items():
                     for run in own:
-                        self._membership.acks.add(source, run)
+                        self._membership.acks.add(source, run, bytes(timed.pop(source, b"")))
             raise
         finally:
             del acking[call]
@@ -297,9 +304,22 @@ class Subscription:
         if event.start in event.chunk.aborted and event.start not in event.chunk.acked:
             self._abort(event)
             return
-        position = event.chunk.positions[event.start]
-        self._membership.acks.add(event.chunk.source, (position, position + 1))
+        chunk = event.chunk
+        position = chunk.positions[event.start]
+        timed = timings(event, self._now()) if chunk.attachment.keeps_history else b""
+        self._membership.acks.add(chunk.source, (position, position + 1), timed)
         self._settle((event,))
+
+    def report(self, event: Slice, ending: Ending) -> None:
+        """Report how a delivery has ended, and acknowledge it; see `Delivery.report`."""
+        attachment = event.chunk.attachment
+        is_settled = event.chunk.marks[event.start] == SETTLED
+        is_wanted = attachment.keeps_history or ending.ended_as != "succeeded"
+        if is_wanted and attachment.can_report:
+            self._reporting.finish(event, ending, self._now(), acks=not is_settled)
+            self._settle((event,))
+        elif not is_settled:
+            self.ack_soon(event)
 
     async def finish(self, event: Slice) -> None:
         """Acknowledge one event. If no node confirms it in time, keep trying in the background."""
@@ -324,11 +344,19 @@ class Subscription:
         """Wait until a stop is next requested for any event; see `Delivery.wait_for_stop`."""
         await self._inbox.stop_requested.wait()
 
-    def release(self, event: Slice, reason: str, cause: ReleaseCause = "interrupted") -> None:
+    def release(
+        self,
+        event: Slice,
+        reason: str,
+        cause: ReleaseCause = "interrupted",
+        reported_as: str | None = None,
+    ) -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""
         chunk = event.chunk
         if chunk.attachment.cooperative:
-            self._inbox.release(chunk, event.indices, cause)
+            if cause != "unstarted" and chunk.is_leased(event.start):
+                self._reporting.note((event,), "interrupted", self._now())
+            self._inbox.release(chunk, event.indices, cause, reported_as)
         elif chunk.marks[event.start] == OPEN:
             self.nack_soon((event,), reason)
         self._settle((event,))
@@ -345,6 +373,7 @@ class Subscription:
                 "this node is too old for counts=False: upgrade it, or let the nack count"
             )
         ended = {one for part in slices for one in self._left_behind(part)}
+        self._reporting.note(slices, "nacked", self._now())
         self._settle(slices)
         lost = [LeaseLost(_LEFT_BEHIND) for _ in ended]
         if ended:
@@ -386,6 +415,7 @@ class Subscription:
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Nack deliveries without waiting for the response."""
+        self._reporting.note(slices, "nacked", self._now())
         self._settle(slices)
         for part in slices:
             with suppress(LeaseLost):
@@ -412,27 +442,28 @@ class Subscription:
         self._inbox.settle(slices)
         self._membership.return_credits()
 
-    async def _ack_once(self, runs: dict[Source, list[Run]]) -> None:
+    async def _ack_once(
+        self, runs: dict[Source, list[Run]], timed: dict[Source, bytearray]
+    ) -> None:
         """Make one attempt to ack `runs` on their partitions' leaders, and wait for all of them."""
         # Send to available leaders first, so a leaderless partition does not delay them. This
         # usually needs no await, which lets more acks share a frame.
         in_flight: list[tuple[int, Attachment, ResponseFuture]] = []
         later: list[Source] = []
-        for source, source_runs in runs.items():
-            number = source.partition
-            attachment = self._membership.attached(number)
-            if attachment is None:
+
+        def send(source: Source, attachment: Attachment) -> None:
+            replies = attachment.ack(source, runs[source])
+            in_flight.extend([(source.partition, attachment, reply) for reply in replies])
+            if timed.get(source):
+                attachment.add_timings(replies[0], timed[source])
+
+        for source in runs:
+            if (attachment := self._membership.attached(source.partition)) is None:
                 later.append(source)
             else:
-                in_flight += [
-                    (number, attachment, reply) for reply in attachment.ack(source, source_runs)
-                ]
+                send(source, attachment)
         for source in later:
-            number = source.partition
-            attachment = await self._membership.attachment(number)
-            in_flight += [
-                (number, attachment, reply) for reply in attachment.ack(source, runs[source])
-            ]
+            send(source, await self._membership.attachment(source.partition))
         for number, attachment, reply in in_flight:
             await self._membership.settled(number, attachment, reply)
 

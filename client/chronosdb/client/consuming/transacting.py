@@ -6,11 +6,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+import anyio
+
 from chronosdb.client.consuming.chunk import Slice
 from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.delivery import Settler
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.outcomes import Reject, RetryLater, verdict
+from chronosdb.client.consuming.reporting import Reporting
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.transaction import EffectList, TransactionBlock
@@ -25,6 +28,7 @@ class Transactor:
     sender: CommitSender
     seams: Seams
     inbox: Inbox
+    reporting: Reporting
 
     def begin(self, settler: Settler, slices: Sequence[Slice]) -> TransactionBlock:
         """Start a transaction on deliveries, and keep their leases alive. Thread-safe."""
@@ -60,6 +64,7 @@ class Transactor:
                 else:
                     await abort(error)
                 raise
+            self.reporting.note(slices, "succeeded", anyio.current_time())
             self._settle(slices)
             return result
 

@@ -81,6 +81,7 @@ class Cluster:
         self.leaders = LeaderCache()
         #: Yields an unused `stream` for `PublishInOrder`.
         self.stream_ids = count()
+        self.client_name = nodes.client_name
         self._nodes = nodes
         self._refresher = MetadataRefresher(self.leaders, nodes, tasks)
         nodes.on_leaders_changed = self._refresher.notify

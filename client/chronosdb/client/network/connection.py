@@ -73,7 +73,9 @@ _CRAWL_S: Final = 0.5
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
 #: The messages that a node sends to a subscription without being asked.
-Push: TypeAlias = m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack | m.Sharing
+Push: TypeAlias = (
+    m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack | m.Sharing | m.KeepsHistory
+)
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
 Sink: TypeAlias = Callable[[Push], None]
 
@@ -484,6 +486,7 @@ class Connection:
                 | m.AskLeases()
                 | m.TakenBack()
                 | m.Sharing()
+                | m.KeepsHistory()
             ):
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):

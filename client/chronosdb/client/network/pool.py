@@ -38,6 +38,7 @@ class ConnectionPool:
     def __init__(
         self, dialer: Dialer, retry: Retry, connection: Connection, tasks: TaskGroup
     ) -> None:
+        self.client_name = dialer.hello.client
         self._dialer = dialer
         self._routes = Routes(dialer, self.open)
         self._retry = retry

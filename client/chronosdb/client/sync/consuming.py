@@ -11,12 +11,15 @@ from typing import Any, Self, overload
 import anyio.lowlevel
 
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
+from chronosdb.client.consuming.outcomes import ending
 from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.transaction import Transaction
+from chronosdb.wire.choices import JobEnding, ReleaseReason
 from chronosdb.wire.errors import ConnectionLost
 from chronosdb.wire.event import Duration, MetaValue
+from chronosdb.wire.messages import ErrorTrace
 
 
 class SyncDelivery:
@@ -139,11 +142,38 @@ class SyncDelivery:
         """Acknowledge the event without waiting for the node; see `Delivery.ack_nowait`."""
         _ack_nowait(self._bridge, [self._delivery])
 
-    def release(self) -> None:
-        """Return the event to the group for immediate redelivery, without counting a failure."""
-        _on_loop(self._bridge, self._delivery.release)
+    @property
+    def can_report(self) -> bool:
+        """Whether the node is new enough for `report`, which otherwise only acks."""
+        return self._delivery.can_report
 
-    def dead_letter(self, reason: str = "", *, error: BaseException | None = None) -> None:
+    @property
+    def has_history(self) -> bool:
+        """Whether the group has the setting `history`; see `Delivery.has_history`."""
+        return self._delivery.has_history
+
+    def report(
+        self,
+        ended_as: JobEnding,
+        reason: str = "",
+        *,
+        error: BaseException | ErrorTrace | None = None,
+    ) -> None:
+        """Acknowledge the event, and record how its job has ended; see `Delivery.report`."""
+        report = partial(self._delivery._report, ending(ended_as, reason, error))  # noqa: SLF001 - not public
+        if self._bridge.can_defer:
+            self._bridge.defer(report)
+            self._delivery._note_acked()  # noqa: SLF001 - likewise
+        else:
+            _on_loop(self._bridge, report)
+
+    def release(self, reason: ReleaseReason = "interrupted") -> None:
+        """Return the event to the group without counting a failure; see `Delivery.release`."""
+        _on_loop(self._bridge, partial(self._delivery.release, reason))
+
+    def dead_letter(
+        self, reason: str = "", *, error: BaseException | ErrorTrace | None = None
+    ) -> None:
         """Move the event to the dead-letter topic; see `Delivery.dead_letter`."""
         self._bridge.call(partial(self._delivery.dead_letter, reason, error=error))
 

@@ -91,6 +91,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     windows: bool = False
     #: From feature level 8, unless 0: the part of `buffer_bytes` that needs no `Credit`.
     first_bytes: Count = 0
+    #: Whether the client is to be sent `KeepsHistory`. Nodes before 0.11.0 ignore this.
+    times: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -172,6 +174,8 @@ class Ack(Request[Done], frozen=True, array_like=True, tag=34):
     since_ms: Millis = 0
     #: Nothing waits for the response, so the node may commit the ack together with later writes.
     background: bool = False
+    #: For a group that keeps a history: the `TIMING` rows of some of the events.
+    timings: bytes = b""
 
 
 class Nack(Request[Done], frozen=True, array_like=True, tag=35):
@@ -224,6 +228,8 @@ class Release(Request[Done], frozen=True, array_like=True, tag=120):
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]
     cause: ReleaseCause
     since_ms: Millis = 0
+    #: What to report an interruption as. Nodes before 0.11.0 ignore this.
+    reported_as: Annotated[str, Meta(pattern=r"^(nacked|timed_out|worker_lost)\Z")] | None = None
 
 
 #: The values of `DeliverSuspects.suspicion` other than 0.

@@ -25,6 +25,7 @@ class GroupControls(Struct, frozen=True, array_like=True):
         key_rate: The deliveries per second of each key, in a fair group.
         key_concurrency: The unacknowledged events of each key, in a fair group.
         reconnect_grace_ms: How long leases outlast a broken connection; None for the node's setting.
+        history: Whether stories keep each attempt, with its worker and its times.
     """
 
     paused: bool = False
@@ -40,6 +41,7 @@ class GroupControls(Struct, frozen=True, array_like=True):
     key_rate: float | None = None
     key_concurrency: int | None = None
     reconnect_grace_ms: int | None = None
+    history: bool = False
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):

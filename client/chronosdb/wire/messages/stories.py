@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.wire.choices import OutcomeState
+from chronosdb.wire.choices import AttemptEnding, JobEnding, OutcomeState
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
     Answer,
@@ -42,7 +42,7 @@ class WorkerInfo(Struct, frozen=True, array_like=True):
 
 
 class FailedAttempt(Struct, frozen=True, array_like=True):
-    """A delivery that was nacked, timed out or crashed its consumer.
+    """A delivery that was nacked, timed out, crashed its consumer, or was reported as failed.
 
     The exception's type, place and traceback are empty if the consumer reported none. `counts` is
     false if the attempt did not count towards `max_attempts`.
@@ -55,6 +55,24 @@ class FailedAttempt(Struct, frozen=True, array_like=True):
     error_place: str
     traceback: str
     counts: bool
+    worker: WorkerInfo | None
+
+
+class Attempt(Struct, frozen=True, array_like=True):
+    """An attempt that has ended, in a group with the setting `history`.
+
+    Attributes:
+        ended_as: "succeeded", "failed" or "retried"; "started" if it was acked before it ran, and
+            has reported no end; or else the reason for a repeat, such as "nacked" or "worker_lost".
+        started_ts: When it began, in epoch ms; None if that is not known.
+        is_exact: Whether the worker has measured the times. Otherwise they are those of its lease.
+    """
+
+    attempt: int
+    ended_as: AttemptEnding
+    started_ts: int | None
+    duration_ms: int | None
+    is_exact: bool
     worker: WorkerInfo | None
 
 
@@ -79,6 +97,9 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         stop_ts: When a stop of its running attempt was requested. The state is "running" until
             the handler has ended, and then "stopped", or "acked" if the handler finished first.
         stopped_by: The user who requested that stop.
+        ended_as: "failed" if it is dead or its worker has reported that; "retried" if the worker
+            has sent a new event in its place; "succeeded" after any other ack; otherwise None.
+        attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
     """
 
     group: str
@@ -95,6 +116,8 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     started_ts: int | None = None
     stop_ts: int | None = None
     stopped_by: str | None = None
+    ended_as: JobEnding | None = None
+    attempts: list[Attempt] = field(default_factory=list)
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):

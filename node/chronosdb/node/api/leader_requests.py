@@ -50,7 +50,7 @@ class LeaderRequests(dict[type[m.Call[Any]], LeaderRequest]):
         Args:
             name: The operation's name in denials and in the audit log.
             kind: The request, whose field types define the bounds.
-            action: The access that it needs to its topic.
+            action: The access that it needs to its topic, or for `CONSUME`, to its group.
             traffic: The limits that apply when it is forwarded.
             audited: Whether calls go to the audit log.
             gated: Whether every node must have its feature level, to read the records it writes.

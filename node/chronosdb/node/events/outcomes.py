@@ -15,9 +15,10 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
+from chronosdb.raft import FeatureLevel
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.wal import OutOfRange
-from chronosdb.wire.choices import OutcomeState
+from chronosdb.wire.choices import JobEnding, OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
 
 _STATES: Final[dict[int, str]] = {
@@ -63,6 +64,18 @@ def settled_state(
     return "acked" if position >= outcomes.known_from else "finished"
 
 
+def ended_as(leader: Partition, state: str | None, marks: Sequence[Mark]) -> JobEnding | None:
+    """Return `GroupOutcome.ended_as`, given an event's state and its own marks."""
+    if state != "acked":
+        return "failed" if state == "dead" else None
+    if reported := [mark.outcome for mark in marks if mark.outcome]:
+        return cast("JobEnding", reported[-1])
+    latest = [mark for mark in marks if mark.is_early_ack or mark.is_exact][-1:]
+    if leader.feature_level < FeatureLevel.V8 or any(mark.is_early_ack for mark in latest):
+        return None
+    return "succeeded"
+
+
 class MarkReader:
     """Reads marks for one request. All groups share a block, so it is kept until the log grows."""
 
@@ -83,7 +96,7 @@ class MarkReader:
             self._applied_lsn = leader.applied_lsn
         if block not in self._blocks:
             self._blocks[block] = by_group(
-                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK)
+                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK, with_attempts=True)
             )
         return self._blocks[block]
 
@@ -104,8 +117,12 @@ class OutcomeReader:
         expires_ms: int | None,
         marks: Sequence[Mark],
     ) -> GroupOutcome:
-        """Return an event's outcome without its failures. The group must exist."""
+        """Return an event's outcome without its failures and attempts. The group must exist."""
         outcome = self._outcome(group, position, key, expires_ms, marks)
+        has_failed = outcome.state in {"dead", "retrying"}
+        if has_failed and self._leader.deliveries.failures.is_writing(group, position):
+            outcome = GroupOutcome(group, "running")  # Its failure is not committed yet.
+        outcome = replace(outcome, ended_as=ended_as(self._leader, outcome.state, marks))
         for stop_ms, user in filter(None, (mark.stop_request for mark in marks)):
             outcome = replace(
                 outcome, stop_ts=self._leader.times.to_clock(stop_ms), stopped_by=user

@@ -7,7 +7,7 @@ and so do the requests that name the event by its original id.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
+from chronosdb.node.events.attempts import read_attempts
 from chronosdb.node.events.dead_letters import retry_id
 from chronosdb.node.events.holders import Holders
 from chronosdb.node.events.outcomes import (
@@ -38,13 +39,13 @@ from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
+from chronosdb.node.partition.views.outcomes import FAILURES_KEPT, Mark
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, FindLetter, LetterFound
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wire import encode_batch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.errors import ChronosError, Conflict
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP
 
@@ -105,12 +106,14 @@ class Stories:
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._clock.instant())
         told = []
+        marked = []
         for n, (name, (positions, letter_state)) in enumerate(trails.items()):
             await _pause(n)
             lsns = []
             for position in positions:
                 last = await marks.of(name, position)
                 lsns += failure_lsns(last)
+                marked.append((position, last))
             if name in leader.groups:
                 expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
                 outcome = reader.outcome(
@@ -122,9 +125,24 @@ class Stories:
                 outcome = replace(outcome, letter_state=letter_state, paused=name in paused)
                 told.append((outcome, lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.outcomes.withdrawn
-        outcomes = await _explained(reader, told)
+        outcomes = await _with_attempts(leader, await _explained(reader, told), trails, marked)
         fired_ms = leader.times.to_clock(firing.fired_ms)
         return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
+
+    async def report(self, leader: Partition, request: m.Report) -> m.Done:
+        """Record how a worker's attempts have ended. A deleted group needs no report."""
+        name = request.group
+        if name in leader.groups:
+            if leader.deliveries.opened_group(name) is None:
+                mode = self._broker.group(request.topic, name).mode
+                if mode == KAFKA_MODE:
+                    raise Conflict(
+                        f"group {name!r} belongs to Kafka consumers, and takes no reports"
+                    )
+                self._consumers.open_group(leader, name, mode)
+            await await_callback_in_time(partial(leader.deliveries.group(name).report, request))
+        is_full = not leader.history().log.has_space()
+        return m.Done(NO_REQUEST, "the node's disk is full" if is_full else "")
 
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
@@ -294,6 +312,23 @@ async def _explained(
         replace(outcome, failures=[failures[lsn] for lsn in lsns if lsn in failures])
         for outcome, lsns in told
     ]
+
+
+async def _with_attempts(
+    leader: Partition,
+    outcomes: list[m.GroupOutcome],
+    trails: Mapping[str, _Trail],
+    marked: list[tuple[int, list[Mark]]],
+) -> list[m.GroupOutcome]:
+    """Add to each outcome the last attempts at the positions of its group's trail."""
+    if not (found := await read_attempts(leader, marked)):
+        return outcomes
+
+    def attempts(group: str) -> list[m.Attempt]:
+        parts = (found.get((group, position), ()) for position in trails[group].positions)
+        return [one for part in parts for one in part][-FAILURES_KEPT:]
+
+    return [replace(outcome, attempts=attempts(outcome.group)) for outcome in outcomes]
 
 
 def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:

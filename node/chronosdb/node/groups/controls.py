@@ -29,8 +29,15 @@ logger = logging.getLogger(__name__)
 
 #: The metadata holds only integers, so it stores rates multiplied by this.
 _RATE_SCALE: Final = 10**9
-_LIMITS: Final = frozenset({"rate", "concurrency"})
+#: What the priorities of a queue take from it.
+_INHERITED: Final = frozenset({"rate", "concurrency", "history"})
 _RECONNECT: Final = "reconnect_grace_ms"
+#: The settings that were added later, with their feature levels and what an error calls them.
+_LEVELS: Final = {
+    **dict.fromkeys(sorted(KEY_CONTROLS), (FeatureLevel.V4, "a limit per key")),
+    _RECONNECT: (FeatureLevel.V5, f"a group's own {_RECONNECT}"),
+    "history": (FeatureLevel.V8, "a group's history"),
+}
 #: Time allowed for creating a group in all partitions, including failovers.
 _CREATE_TIMEOUT_S: Final = 8.0
 
@@ -53,6 +60,7 @@ def controls_of(info: GroupInfo) -> GroupControls:
         key_rate=rates.get("key_rate"),
         key_concurrency=stored.get("key_concurrency"),
         reconnect_grace_ms=stored.get(_RECONNECT),
+        history=bool(stored.get("history")),
     )
 
 
@@ -69,7 +77,7 @@ def in_force(info: GroupInfo, groups: Mapping[GroupKey, GroupInfo]) -> GroupInfo
         return info
     if not info.paused_ms and reason != exemption(queue):
         info = replace(info, paused_ms=queue.paused_ms, pause_reason=queue.pause_reason)
-    names = _LIMITS | KEY_CONTROLS if info.mode == "fair" else _LIMITS
+    names = _INHERITED | KEY_CONTROLS if info.mode == "fair" else _INHERITED
     limits = {name: value for name, value in queue.controls.items() if name in names}
     return replace(info, controls={**limits, **info.controls})
 
@@ -157,14 +165,11 @@ class ControlAdmin:
         """
         check_controls(settings, reset)
         await self._catch_up("updating a group")
-        if not KEY_CONTROLS.isdisjoint(settings):
-            require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
-        elif self._metadata.view.feature_level < FeatureLevel.V4:  # No group has one to remove.
-            reset = [name for name in reset if name not in KEY_CONTROLS]
-        if _RECONNECT in settings:
-            require_level(self._metadata.view, FeatureLevel.V5, f"a group's own {_RECONNECT}")
-        elif self._metadata.view.feature_level < FeatureLevel.V5:
-            reset = [name for name in reset if name != _RECONNECT]
+        for name, (level, feature) in _LEVELS.items():
+            if name in settings:
+                require_level(self._metadata.view, level, feature)
+            elif self._metadata.view.feature_level < level:  # No group has one to remove.
+                reset = [one for one in reset if one != name]
         changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
         if "backoff_ms" in changes:
             stored = self._broker.group(topic, group).controls

@@ -113,6 +113,7 @@ class Subscription(Member):
         self.slots = _slots(request)
         self._is_assumed = request.slots is None
         self.reserves = request.reserves
+        self.times = request.times
         self.has_windows = request.windows and bool(request.slots)
         self.takes_permits = request.permits and not request.reserves
         #: None unless the client announces its starts.

@@ -9,7 +9,7 @@ An ack that comes after its lease has ended counts too (I8). The parent passes i
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple, final
@@ -47,7 +47,8 @@ from chronosdb.node.runtime.tasks import run_each
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.limits import MAX_ACK_RUNS
-from chronosdb.wire.messages import Done
+from chronosdb.wire.messages import Done, Report, Reported, Reporter
+from chronosdb.wire.messages.reports import MAX_REPORTED
 
 logger = logging.getLogger(__name__)
 
@@ -93,6 +94,7 @@ class LoanCollector:
         """Follow the loans of a partition that this node now leads, until they have ended."""
         if len(partition.ancestry.with_copies(partition.id.partition)) > 1:
             partition.deliveries.pass_on = partial(self._pass_on, _Parent.of(partition))
+            partition.deliveries.pass_report = partial(self._pass_report, _Parent.of(partition))
         for name in partition.lending():
             self._lanes.open((partition, name), (partition, name))
 
@@ -214,10 +216,29 @@ class LoanCollector:
                 request = PassAck(parent.id.topic, index, ancestry.partitions, *fields)
                 await self._broker.router.call(request)
 
-        try:
-            await run_each(ancestry.with_copies(parent.id.partition)[1:], send, _CONCURRENT_ACKS)
-        except ChronosError as error:
-            outcome(Overloaded(f"cannot pass the ack on after a split ({error}); try again"))
+        await _send_to_copies(parent, send, "ack", outcome)
+
+    def _pass_report(  # noqa: PLR0917 - the arguments of a `PassReport`
+        self,
+        parent: _Parent,
+        group: str,
+        generation: int,
+        worker: Reporter,
+        attempts: Sequence[Reported],
+        outcome: Outcome,
+    ) -> None:
+        """Pass attempts to every copy of a parent that may have one of their events."""
+        ancestry = parent.ancestry
+
+        async def send(index: int) -> None:
+            end = ancestry.shared_positions(parent.id.partition, index)
+            shared = [one for one in attempts if one.position < end]
+            for at in range(0, len(shared), MAX_REPORTED):
+                fields = group, generation, worker, shared[at : at + MAX_REPORTED]
+                await self._broker.router.call(Report(NO_REQUEST, parent.id.topic, index, *fields))
+
+        if self._nursery and self._broker.feature_level >= Report.level:
+            self._nursery.start_soon(_send_to_copies, parent, send, "report", outcome)
         else:
             outcome(None)
 
@@ -227,6 +248,17 @@ class LoanCollector:
             runs = decode_runs(request.runs)
             await await_callback_in_time(partial(group.ack_moved, runs, request.since_ms))
         return Done(NO_REQUEST)
+
+
+async def _send_to_copies(
+    parent: _Parent, send: Callable[[int], Awaitable[None]], what: str, outcome: Outcome
+) -> None:
+    try:
+        await run_each(parent.ancestry.with_copies(parent.id.partition)[1:], send, _CONCURRENT_ACKS)
+    except ChronosError as error:
+        outcome(Overloaded(f"cannot pass the {what} on after a split ({error}); try again"))
+    else:
+        outcome(None)
 
 
 def _is_open(lender: Partition, group: Group) -> bool:

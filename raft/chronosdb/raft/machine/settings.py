@@ -39,6 +39,7 @@ GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,
         "reconnect_grace_ms": Bounds(0),  # Needs feature level 5.
+        "history": Bounds(0, 1),  # Needs feature level 8.
         **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1)),
     }
 )

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
-from chronosdb.node.api.access import ANONYMOUS, Kind, Permission, Resource
+from chronosdb.node.api.access import ANONYMOUS, Action, Kind, Permission, Resource
 from chronosdb.node.api.auth import audit
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import arguments_of, client_error
@@ -47,7 +47,10 @@ class LeaderOperations(BaseSession):
         arguments = arguments_of(message)
         if not self.prevalidated:
             declared.validator.validate(arguments)
-        need = Permission(declared.action, Resource(Kind.TOPIC, request.topic))
+        resource = Resource(Kind.TOPIC, request.topic)
+        if declared.action is Action.CONSUME:
+            resource = Resource(Kind.GROUP, request.topic, arguments["group"])
+        need = Permission(declared.action, resource)
         self.policy.authorize(self.principal, declared.name, (need,))
         try:
             with ExitStack() as stack:

@@ -9,7 +9,7 @@ from chronosdb.node.api import events
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import LeaderRequests
-from chronosdb.node.broker.router import SCAN, await_callback_in_time
+from chronosdb.node.broker.router import CLIENT, SCAN, await_callback_in_time
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.targeted import as_published
@@ -57,6 +57,11 @@ async def _list(
     backend: Backend, leader: Partition, request: m.ListGroupEvents
 ) -> m.GroupEventsPage:
     return await backend.stories.list_events(leader, request)
+
+
+@requests.declare("report", m.Report, Action.CONSUME, CLIENT)
+async def _report(backend: Backend, leader: Partition, request: m.Report) -> m.Done:
+    return await backend.stories.report(leader, request)
 
 
 @requests.declare("retry_now", m.RetryNow, Action.CHANGE, SCAN, audited=True)

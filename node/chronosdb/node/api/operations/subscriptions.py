@@ -17,12 +17,21 @@ from chronosdb.node.api.resources import (
 from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import LeaseReport
+from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.runs import decode_running, decode_runs, decode_times, encode_runs
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, NotFound, NotLeader, Overloaded
+from chronosdb.wire.errors import (
+    ChronosError,
+    Conflict,
+    InvalidArgument,
+    NotFound,
+    NotLeader,
+    Overloaded,
+)
+from chronosdb.wire.messages.reports import MAX_TIMINGS, TIMING
 
 
 def _group_to_join(_: BaseSession, request: m.Subscribe, **_kwargs: object) -> Resource:
@@ -124,13 +133,14 @@ class SubscriptionOperations(BaseSession):
         return join
 
     @operation(Action.CONSUME, _joined_group, m.Ack)
-    def submit_ack(
+    def submit_ack(  # noqa: PLR0917 - the fields of `Ack`
         self,
         subscription: int,
         partition: int,
         runs: memoryview,
         since_ms: int = 0,
         background: bool = False,
+        timings: bytes = b"",
         *,
         done: Done[None],
     ) -> None:
@@ -142,7 +152,12 @@ class SubscriptionOperations(BaseSession):
         member = self._member(subscription)
         group = self._group(member, partition)
         member.note_ack(is_like_worker=background)
-        group.ack(decode_runs(runs), done, since_ms, member.id, awaited=not background)
+        if timings and (len(timings) % TIMING.size or len(timings) > MAX_TIMINGS * TIMING.size):
+            raise InvalidArgument(
+                f"an ack takes up to {MAX_TIMINGS} timings of {TIMING.size} bytes"
+            )
+        acked = decode_runs(runs)
+        group.ack(acked, done, since_ms, member.id, awaited=not background, timings=timings)
 
     @operation(Action.CONSUME, _joined_group, m.Nack)
     async def submit_nack(
@@ -211,11 +226,17 @@ class SubscriptionOperations(BaseSession):
         *,
         cause: m.ReleaseCause,
         since_ms: int = 0,
+        reported_as: str | None = None,
     ) -> None:
         """Return delivered events to their group for immediate redelivery."""
         member = self._member(subscription)
         self._group(member, partition).requeue(
-            member, decode_runs(runs), attempt, cause=cause, generation=since_ms
+            member,
+            decode_runs(runs),
+            attempt,
+            cause=cause,
+            generation=since_ms,
+            reported_as=Reason(reported_as or Reason.INTERRUPTED),
         )
 
     @operation(Action.CONSUME, _joined_group, m.Claim)

@@ -67,7 +67,9 @@ class TransactionOperations(BaseSession):
             return member is not None and own is not None and own.has_leases(member, held, since_ms)
 
         def settled() -> None:
-            leader.deliveries.group(group).transacted(runs)
+            assert member is not None
+            is_early = member.reserves and not effects  # That is `Delivery.start(ack=True)`.
+            leader.deliveries.group(group).transacted(member, runs, is_early=is_early)
 
         inputs = Inputs(group, runs, are_leased, settled)
         return await self._backend.transactions.commit(leader, token, inputs, effects)

@@ -147,7 +147,13 @@ class Requests:
         done = partial(self._respond, ack.request, m.Done)
         try:
             self.session.submit_ack(
-                ack.subscription, ack.partition, ack.runs, ack.since_ms, ack.background, done=done
+                ack.subscription,
+                ack.partition,
+                ack.runs,
+                ack.since_ms,
+                ack.background,
+                ack.timings,
+                done=done,
             )
         except ChronosError as error:
             done(error)

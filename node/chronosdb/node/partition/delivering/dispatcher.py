@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.delivering import lent
+from chronosdb.node.partition.delivering.attempt_log import PassReport
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
@@ -157,8 +158,8 @@ class Dispatcher:
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: See `Group.pass_on`. Set it before any group is opened.
         self.pass_on: PassOn | None = None
-        #: The positions that are being withdrawn from all groups.
-        self.withdrawing = RunSet()
+        self.pass_report: PassReport | None = None
+        self.withdrawing = RunSet()  # The positions that are being withdrawn from all groups.
         self._host = self._new_host(on_dead_letters, record_bytes, repeats)
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
@@ -213,6 +214,7 @@ class Dispatcher:
         self._committer.listeners.clear()
         self._committer.on_fired = lambda: None
         del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open, self.pass_on
+        del self.pass_report
 
     def wake(self) -> None:
         """Schedule a turn for every active group, because there may be events to deliver."""
@@ -284,6 +286,7 @@ class Dispatcher:
             reset_ms=self._fork.reset_ms(saved.since_ms),
             is_recovered=self._recovered.get(name) is saved,
             pass_on=self.pass_on,
+            pass_report=self.pass_report,
             grace_rules=self.grace_rules,
             led_ms=self._note_leading(),
         )
@@ -326,6 +329,7 @@ class Dispatcher:
         if group is None or self._stopping:
             return
         group.settings = settings
+        group.keeps_history = bool(settings.get("history"))
         group.gate = gate
         group.set_policy(group.policy)
         group.limit_keys(key_limits)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from chronosdb.node.partition.delivering.members import Member
@@ -13,9 +12,10 @@ from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome
 from chronosdb.raft import FeatureLevel
 from chronosdb.sched import Failure, RunSet
-from chronosdb.wire.errors import NotLeader, Overloaded
+from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 from chronosdb.wire.messages import ErrorTrace, WorkerInfo
 
 _RUNS_PER_RECORD: Final = 4096
@@ -46,6 +46,13 @@ class FailureWriter:
     def __init__(self, partition: int, committer: Committer) -> None:
         self._partition = partition
         self._committer = committer
+        #: The groups and positions of the records that are not committed yet.
+        self._writing: dict[int, tuple[str, RunSet]] = {}
+
+    def is_writing(self, group: str, position: int) -> bool:
+        """Tell whether the record of an event's last failure is still on its way to the log."""
+        writing = self._writing.values()
+        return any(name == group and position in positions for name, positions in writing)
 
     def is_enabled(self) -> bool:
         """Tell whether all nodes can read FAILURE records and the trace headers of dead letters."""
@@ -58,13 +65,16 @@ class FailureWriter:
         failures: Sequence[Failure],
         cause: Cause,
         members: Mapping[int, Member],
+        *,
+        outcome: Outcome,
     ) -> None:
         """Queue FAILURE records for some failed deliveries, one for each worker and attempt number.
 
         The records are only informative, so they are dropped if the disk or the write queue is
-        full.
+        full. `outcome` is called in either case, without an error.
         """
         if not (failures and self.is_enabled() and self._committer.has_space()):
+            outcome(None)
             return
         by_id = {cause.member.id: cause.member} if cause.member else members
         alike = defaultdict[tuple[WorkerInfo | None, int], RunSet](RunSet)
@@ -74,10 +84,25 @@ class FailureWriter:
             alike[worker or cause.worker, failure.attempt].add(
                 failure.position, failure.position + 1
             )
+        entry = group, RunSet(run for positions in alike.values() for run in positions)
+        self._writing[id(entry)] = entry
+
+        def written(_error: ChronosError | None) -> None:
+            del self._writing[id(entry)]
+            outcome(None)
+
+        writes = AllOutcomes(written)
         for (worker, attempt), positions in alike.items():
             runs = list(positions)
             details = attempt, cause.text, cause.counts, cause.error, worker
             for at in range(0, len(runs), _RUNS_PER_RECORD):
                 note = FailureNote(group, pack_runs(runs[at : at + _RUNS_PER_RECORD]), *details)
-                with suppress(Overloaded, NotLeader):
-                    self._committer.submit(proposals.failure(saved, note))
+                self.submit(saved, note, writes.add())
+        writes.seal()
+
+    def submit(self, saved: GroupState, note: FailureNote, outcome: Outcome) -> None:
+        """Queue one FAILURE record. `outcome` also gets the error if that is not possible."""
+        try:
+            self._committer.submit(proposals.failure(saved, note, outcome))
+        except (Overloaded, NotLeader) as error:
+            outcome(error)

@@ -15,14 +15,15 @@ from math import inf
 from typing import Final, TypeAlias
 
 from chronosdb.node.partition.delivering import isolation
+from chronosdb.node.partition.delivering.attempt_log import AttemptLog, PassReport
 from chronosdb.node.partition.delivering.borrowed import Borrowed
 from chronosdb.node.partition.delivering.buffers import Buffers
-from chronosdb.node.partition.delivering.endings import PARENT, Endings
+from chronosdb.node.partition.delivering.endings import Endings
 from chronosdb.node.partition.delivering.failures import CRASH_TEXT, Cause
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
-from chronosdb.node.partition.delivering.members import Member, Need, ReturnRequests
+from chronosdb.node.partition.delivering.members import PARENT, Member, Need, ReturnRequests
 from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import Held, Reason
@@ -31,7 +32,7 @@ from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal, ignore
+from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, SettleProposal, ignore
 from chronosdb.sched import (
     PERMIT_MS,
     FairQueue,
@@ -42,9 +43,11 @@ from chronosdb.sched import (
     RetryRows,
     Stage,
 )
+from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
-from chronosdb.wire.messages import ErrorTrace, ReleaseCause
+from chronosdb.wire.messages import ErrorTrace, ReleaseCause, Report
+from chronosdb.wire.messages.reports import OUTCOMES
 
 _ARRIVALS: Final = 256
 #: Failed deliveries in one RETRY record.
@@ -115,12 +118,16 @@ class Group:
     #: None unless the partition has been split. It then takes the result of an ack that has come
     #: without a lease, and passes that ack to the partitions which may have its events now.
     pass_on: PassOn | None
+    pass_report: PassReport | None
+    #: Whether it has the setting `history`.
+    keeps_history: bool = False
     #: The arguments for creating `grace`. That is done on first use, so an idle group saves the
     #: memory.
     grace_rules: GraceRules
     led_ms: int
     _grace: Grace | None = None
     _endings: Endings | None = None
+    _attempts: AttemptLog | None = None
     #: Its place among the pool's partitions, and the place that it had before its last delivery.
     _turn: int = 0
     _former_turn: int = 0
@@ -140,6 +147,14 @@ class Group:
         if self._endings is None:
             self._endings = Endings(self)
         return self._endings
+
+    @property
+    def attempts(self) -> AttemptLog:
+        """The object that records how attempts have ended."""
+        if self._attempts is None:
+            own = self.host, self.name, self.saved, self.queue
+            self._attempts = AttemptLog(*own, generation=self.generation, pass_on=self.pass_report)
+        return self._attempts
 
     @property
     def leases(self) -> GroupQueue | Borrowed:
@@ -354,6 +369,7 @@ class Group:
         *,
         cause: ReleaseCause,
         generation: int,
+        reported_as: Reason = Reason.INTERRUPTED,
     ) -> None:
         """Requeue events that a member will not finish. Leases that it has lost are ignored.
 
@@ -370,7 +386,7 @@ class Group:
             self._turn = self._former_turn
             self.wait_for_members()
         held = self.queue.in_flight(member.id)
-        interrupted = Cause(Reason.INTERRUPTED, member=member)
+        interrupted = Cause(reported_as, member=member)
         if cause == "crashed":
             self.endings.abort(
                 Cause(Reason.CRASHED, CRASH_TEXT, member=member), Held(runs, attempt)
@@ -432,21 +448,53 @@ class Group:
         member: int | None = None,
         *,
         awaited: bool = True,
+        timings: bytes | None = b"",
     ) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
         Events that a previous partition leader delivered can be acked too. An ack that is not
-        `awaited` may wait for the partition's next commit.
+        `awaited` may wait for the partition's next commit. `timings` is as in `Ack`, or None if the
+        history has these attempts already.
         """
         end = self.host.committer.end_position if self.is_recovered else 0
         self.pool.note_finished(member)
         runs = runs if self._is_current(generation) else ()
+        if self.keeps_history and runs and timings is not None and member is not None:
+            self._add_acked(runs, member, timings)
         if self.pass_on is None:
             acked = self._acked(runs, end, member)
         else:
             acked, outcome = self._acked_in_parent(runs, end, member, outcome)
         awaited |= self.rules.awaits_commits
         self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited)
+
+    def _add_acked(self, runs: Sequence[Run], member_id: int, timings: bytes) -> None:
+        """Add the attempts that a member acks to the history."""
+        if (member := self.grace.member(member_id)) is not None:
+            self.attempts.acked(member, self._held_by(member_id, runs), timings)
+
+    def _held_by(self, member_id: int, runs: Sequence[Run]) -> list[Piece]:
+        pieces = (piece for run in runs for piece in self.leases.leases(*run))
+        return [piece for piece in pieces if piece[2].member == member_id]
+
+    def report(self, report: Report, outcome: Outcome) -> None:
+        """Record how attempts have ended, and ack the finished ones that still have their leases."""
+        end = self.host.committer.end_position if self._is_current(report.since_ms) else 0
+        reported = [one for one in report.attempts if one.position < end]
+        writes = AllOutcomes(outcome)
+        self.attempts.report(report.worker, reported, writes.add(), is_kept=self.keeps_history)
+        for one in reported:
+            run = one.position, one.position + 1
+            for *_, lease in self.leases.leases(*run) if one.ended_as in OUTCOMES else ():
+                holder = self.grace.member(lease.member)
+                worker = holder and holder.holder(self.host.partition, one.position)
+                if (
+                    worker
+                    and worker.member == report.worker.member
+                    and lease.attempt == one.attempt
+                ):
+                    self.ack([run], writes.add(), member=lease.member, timings=None)
+        writes.seal()
 
     def _acked_in_parent(
         self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
@@ -501,8 +549,11 @@ class Group:
         self.pool.note_finished(member.id)
         return True
 
-    def transacted(self, runs: Sequence[Run]) -> None:
-        """End the leases of events that a committed transaction has acknowledged."""
+    def transacted(self, member: Member, runs: Sequence[Run], *, is_early: bool) -> None:
+        """End the leases of events that a transaction has acked, perhaps before they have run."""
+        held = self._held_by(member.id, runs) if self.keeps_history else ()
+        for worker, piece in member.by_holder(self.host.partition, held) if held else ():
+            self.attempts.ended(worker, piece, "started" if is_early else "succeeded")
         self._acked(runs, 0)
         if self.borrowed:
             self.borrowed.forget(runs)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum
 
-from chronosdb.node.partition.delivering.endings import PARENT
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.members import PARENT
 
 
 class Hold(StrEnum):

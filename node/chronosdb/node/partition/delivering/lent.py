@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from chronosdb.node.partition.delivering.endings import PARENT
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.delivering.members import PARENT
 from chronosdb.node.partition.delivering.reasons import Held
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals

@@ -7,7 +7,7 @@ member can be asked to hand buffered events back, so that an idle member can run
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple, Protocol
 
@@ -17,8 +17,11 @@ from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.sched import GroupQueue, RunSet, Stage
-from chronosdb.wire.messages import Deliver, Message, Sharing, WorkerInfo
+from chronosdb.sched.lease import Piece
+from chronosdb.wire.messages import Deliver, KeepsHistory, Message, Sharing, WorkerInfo
 
+#: An id that no member has. It holds the events that are lent to the parent partition; see `lent.py`.
+PARENT: Final = -1
 #: How long a member may keep events in its buffer while another member is idle.
 _REQUEST_AFTER_MS: Final = 100
 
@@ -70,6 +73,9 @@ class Member(Protocol):
     takes_permits: bool = False
     #: Whether it says how many events it can start, and puts off those that must run alone.
     has_windows: bool = False
+    #: Whether it can report the times of its attempts, and whether it was last told to.
+    times: bool = False
+    knows_history: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
     #: Whether the node has closed its connection, because it no longer answered.
@@ -112,6 +118,21 @@ class Member(Protocol):
     def holder(self, partition: int, position: int) -> WorkerInfo | None:
         """Return the process that was given one of the member's events, if that is known."""
         ...
+
+    def by_holder(
+        self, partition: int, pieces: Iterable[Piece]
+    ) -> Iterator[tuple[WorkerInfo | None, Piece]]:
+        """Cut leases into parts that each have one process, and yield those with it."""
+        for start, stop, lease in pieces:
+            step = 1 if self.is_polled else stop - start
+            for at in range(start, stop, step):
+                yield self.holder(partition, at), (at, at + step, lease)
+
+    def tell_history(self, *, is_kept: bool) -> None:
+        """Tell the member whether to report the times of its attempts, if it can."""
+        self.knows_history = is_kept
+        if self.times:
+            self._send(KeepsHistory(self.subscription, is_kept))
 
     def capacity(self) -> int:
         """Return how many events the member can accept now."""

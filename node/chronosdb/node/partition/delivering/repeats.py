@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
 from chronosdb.node.partition.delivering.members import Member
@@ -46,18 +46,8 @@ class Repeats:
 
     def of_member(self, group: str, reason: Reason, member: Member, ended: Sequence[Piece]) -> None:
         """Report a member's ended leases, except for events that are known not to have started."""
-        partition = self._identity.partition
-        # A member that names an event has started it. After a failure of the network, the last
-        # announcements may be missing.
-        is_informed = reason in {Reason.WORKER_LOST, Reason.EVICTED, Reason.RESET, Reason.TIMED_OUT}
-        is_informed &= not (member.has_lost_relay or member.has_unread_input)
-        unstarted = member.unannounced(partition) if is_informed else NO_RUNS
-        for start, stop, lease in ended:
-            runs = unstarted.gaps(start, stop) if lease.stage is Stage.BUFFERED else [(start, stop)]
-            if member.is_polled:  # Each event may be with another process.
-                runs = [(at, at + 1) for run in runs for at in range(*run)]
-            for run in runs:
-                self.of_worker(group, reason, member.holder(partition, run[0]), [run])
+        for worker, (start, stop, _) in started(member, self._identity.partition, reason, ended):
+            self.of_worker(group, reason, worker, [(start, stop)])
 
     def of_worker(
         self, group: str, reason: Reason, worker: WorkerInfo | None, runs: Iterable[Run]
@@ -99,3 +89,17 @@ class Repeats:
     def _count_members(self, group: str, members: Sequence[str]) -> None:
         self._counters.missing_members += len(members)
         self._log.add_missing(self._identity.topic, group, members)
+
+
+def started(
+    member: Member, partition: int, reason: Reason, ended: Iterable[Piece]
+) -> Iterator[tuple[WorkerInfo | None, Piece]]:
+    """Yield the parts of a member's ended leases that may have started, each with its process."""
+    # A member that names an event has started it. After a failure of the network, the last
+    # announcements may be missing.
+    is_informed = reason in {Reason.WORKER_LOST, Reason.EVICTED, Reason.RESET, Reason.TIMED_OUT}
+    is_informed &= not (member.has_lost_relay or member.has_unread_input)
+    unstarted = member.unannounced(partition) if is_informed else NO_RUNS
+    for start, stop, lease in ended:
+        runs = unstarted.gaps(start, stop) if lease.stage is Stage.BUFFERED else [(start, stop)]
+        yield from member.by_holder(partition, ((*run, lease) for run in runs))

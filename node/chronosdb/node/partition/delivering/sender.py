@@ -312,6 +312,8 @@ def _deliver(group: Group, member: Member, frame: Deliver, count: int) -> None:
         alone_ms = isolation.alone_ms(group.queue, positions)
         permit_ms = PERMIT_MS if PERMITTED in needs else 0
         frame = DeliverSuspects.of(frame, needs, group.reset_ms, alone_ms, permit_ms)
+    if member.knows_history != group.keeps_history:
+        member.tell_history(is_kept=group.keeps_history)
     member.deliver(frame, count)
     group.pass_turn()
     if group.pool.sole is None:

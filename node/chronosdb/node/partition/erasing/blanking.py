@@ -259,4 +259,6 @@ def _without_text(note: records.FailureNote) -> bytes | None:
         return " " * len(text.encode())
 
     error = note.error and ErrorTrace(*map(spaces, astuple(note.error)))
-    return msgspec.msgpack.encode(replace(note, reason=spaces(note.reason), error=error))
+    return msgspec.msgpack.encode(
+        replace(note, reason=spaces(note.reason), error=error).stored_fields
+    )

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import asdict
 
 from chronosdb.node.partition.stored import producer_records, records, relay_records
+from chronosdb.node.partition.stored.attempts import ENDINGS, Attempts, read_attempts
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.hiding import read_hidden
 from chronosdb.node.partition.stored.keep import read_keep
@@ -150,6 +151,8 @@ def _describe_outcome(record: Record) -> dict[str, Any] | None:  # noqa: PLR0911
             }
         case Kind.WITHDRAW:
             return {"kind": "withdraw", "runs": records.unpack_runs(record.body)}
+        case Kind.ATTEMPTS:
+            return _attempts(read_attempts(record))
         case Kind.FAILURE:
             note = records.read_failure(record)
             return {
@@ -233,3 +236,11 @@ def _describe_group(snapshot: records.GroupSnapshot) -> dict[str, Any]:
         "settled_above": list(cursor.above()),
         "retries": [row._asdict() for row in snapshot.retries.rows],
     }
+
+
+def _attempts(body: Attempts) -> dict[str, Any]:
+    rows = [
+        row._asdict() | {"ending": ENDINGS[row.ending], "worker": worker and asdict(worker)}
+        for worker, row in body.rows()
+    ]
+    return {"kind": "attempts", "group": body.group, "attempts": rows}

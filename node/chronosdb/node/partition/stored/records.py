@@ -21,7 +21,7 @@ ENQUEUE  15   effects for other partitions, see relay_records.py
 RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
 WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present or future
-FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker]
+FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker, outcome]
 ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
 KEEP     23   the positions that a compaction kept, see keep.py
 START    24   i64 position: the fired events before it are deleted
@@ -31,6 +31,7 @@ CLOCK    27   msgpack [[log time, its offset from the clock], …], see log_time
 ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, generation]
 HIDE     32   msgpack [partitions, offsets, positions] of events that a split has moved away
 LOANS    40   msgpack [group, ends, parent, i64 lent runs, i64 borrowed runs]
+ATTEMPTS 41   the attempts of a group that keeps a history, see attempts.py
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -93,6 +94,7 @@ class Kind(IntEnum):
     ROSTER = 31
     HIDE = 32
     LOANS = 40
+    ATTEMPTS = 41
     SEAL = SEAL_KIND
 
 
@@ -149,6 +151,14 @@ class FailureNote(msgspec.Struct, frozen=True, array_like=True):
     counts: bool
     error: ErrorTrace | None
     worker: WorkerInfo | None
+    #: "failed" or "retried" if the worker has reported this with an ack. Needs feature level 8.
+    outcome: str = ""
+
+    @property
+    def stored_fields(self) -> tuple[object, ...]:
+        """The fields to encode. An erasure must encode an older record at its own length."""
+        fields = msgspec.structs.astuple(self)
+        return fields if self.outcome else fields[:-1]
 
 
 class Erasure(msgspec.Struct, frozen=True, array_like=True):
@@ -347,7 +357,7 @@ def withdraw(runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
 
 def failure(note: FailureNote, ts_ms: int, epoch: int) -> Draft:
     """Build a FAILURE record."""
-    return _draft(Kind.FAILURE, note, ts_ms, epoch)
+    return _draft(Kind.FAILURE, note.stored_fields, ts_ms, epoch)
 
 
 def retry(group: str, rows: Sequence[RetryRow] | RetryRows, ts_ms: int, epoch: int) -> Draft:

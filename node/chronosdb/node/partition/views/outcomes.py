@@ -5,6 +5,8 @@ An ack adds nothing here. A settled position without a row was acked, unless its
 A row marks a run of positions inside one *block*, and its key starts with the run's last position.
 One short scan therefore finds all rows of a position, however long the log is. A row counts only if
 it was written after its group was last created or reset.
+
+The attempts of a group that keeps a history have rows of the same kind, under a prefix of their own.
 """
 
 from __future__ import annotations
@@ -15,18 +17,20 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored import attempts, records
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import RunSet
 from chronosdb.wal import KeyValue, Record
 
-#: The failed attempts that are kept per event and group.
+#: The attempts, and the failed ones, that are kept per event and group.
 FAILURES_KEPT: Final = 10
 BLOCK: Final = 64
 
 _HEAD: Final = b"head"
 _ROWS: Final = b"row:"
+#: As long as `_ROWS`. The key has one more byte before the name: where the run begins in its block.
+_ATTEMPT_ROWS: Final = b"try:"
 #: A run's last position and the row's tag, followed by the group's name.
 _KEY: Final = struct.Struct(">QB")
 #: The run's first position, and the LSN of its record.
@@ -36,6 +40,15 @@ _STOP: Final = struct.Struct("<q")
 #: Tags from this on are failures, and lower ones the reason of a SETTLE record. The first `FAILURES_KEPT`
 #: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
 _FAILURE_TAG: Final = 16
+#: The failure that a worker has reported with its ack.
+_OUTCOME_TAGS: Final = {"failed": 48, "retried": 49}
+_OUTCOMES: Final = {tag: outcome for outcome, tag in _OUTCOME_TAGS.items()}
+#: Tags from this on are attempts, numbered as failures are: with the times of their leases, and with
+#: exact times. The last tag is an ack that has come before its job.
+_ATTEMPT_TAG: Final = 64
+_EXACT_TAG: Final = 96
+_STARTED_TAG: Final = 128
+_STARTED: Final = attempts.CODES["started"]
 
 
 class Mark(NamedTuple):
@@ -57,7 +70,25 @@ class Mark(NamedTuple):
 
     @property
     def is_failure(self) -> bool:
-        return self.tag >= _FAILURE_TAG
+        return _FAILURE_TAG <= self.tag < _ATTEMPT_TAG
+
+    @property
+    def outcome(self) -> str | None:
+        """The outcome that a worker has reported, if this marks such a failure."""
+        return _OUTCOMES.get(self.tag)
+
+    @property
+    def is_attempt(self) -> bool:
+        return self.tag >= _ATTEMPT_TAG
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether this marks attempts whose ends their worker has reported."""
+        return _EXACT_TAG <= self.tag < _STARTED_TAG
+
+    @property
+    def is_early_ack(self) -> bool:
+        return self.tag == _STARTED_TAG
 
 
 def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
@@ -117,6 +148,15 @@ class Outcomes(View):
         else:
             self._created_at[body.group] = lsn, body.start
 
+    def apply(self, record: Record, first: int) -> None:
+        """Apply a WITHDRAW, FAILURE or ATTEMPTS record; see `mark` for `first`."""
+        if record.kind == records.Kind.WITHDRAW:
+            self.withdraw(record)
+        elif record.kind == records.Kind.FAILURE:
+            self.fail(record, first)
+        else:
+            self.note_attempts(record, first)
+
     def withdraw(self, record: Record) -> None:
         """Apply a WITHDRAW record."""
         self._is_head_changed = True
@@ -128,11 +168,36 @@ class Outcomes(View):
         note = records.read_failure(record)
         tag = _FAILURE_TAG + note.attempt % FAILURES_KEPT
         runs = records.unpack_runs(note.runs)
-        if note.attempt > FAILURES_KEPT:
+        if note.outcome:
+            tag = _OUTCOME_TAGS[note.outcome]
+        elif note.attempt > FAILURES_KEPT:
             # These rows replace each other, so none may also hold another event's failure.
             tag += FAILURES_KEPT
             runs = [(at, at + 1) for run in runs for at in range(*run)]
         self.mark(note.group, runs, tag, record.lsn, first)
+
+    def note_attempts(self, record: Record, first: int) -> None:
+        """Apply an ATTEMPTS record; see `mark` for `first`."""
+        body = attempts.read_attempts(record)
+        tagged = []
+        for _, packed in body.by_worker:
+            for position, attempt, _, _, ending, is_exact in attempts.ROW.iter_unpack(packed):
+                tag = (_EXACT_TAG if is_exact else _ATTEMPT_TAG) + attempt % FAILURES_KEPT
+                is_late = attempt > FAILURES_KEPT
+                tag = _STARTED_TAG if ending == _STARTED else tag + is_late * FAILURES_KEPT
+                if position >= first:
+                    tagged.append((tag, position, is_late))
+        runs: list[list[int]] = []
+        for tag, position, is_late in sorted(tagged):
+            # The rows of late attempts replace each other, so each has one event.
+            if runs and runs[-1][1:] == [position, tag] and position % BLOCK and not is_late:
+                runs[-1][1] += 1
+            else:
+                runs.append([position, position + 1, tag])
+        name = body.group.encode()
+        for start, stop, tag in runs:
+            key = _ATTEMPT_ROWS + _KEY.pack(stop - 1, tag) + bytes([start % BLOCK]) + name
+            self._fresh.setdefault(start // BLOCK, {})[key] = _VALUE.pack(start, record.lsn)
 
     def settle(self, body: records.Settle, record: Record, first: int) -> None:
         """Apply a SETTLE record that is not an ack; see `mark` for `first`."""
@@ -165,7 +230,9 @@ class Outcomes(View):
         """Return the position at which a group began, or 0 if its GROUP record is deleted."""
         return self._created_at.get(group, (0, 0))[1]
 
-    def marks(self, start: int, stop: int, *, of_all: bool = False) -> list[Mark]:
+    def marks(
+        self, start: int, stop: int, *, of_all: bool = False, with_attempts: bool = False
+    ) -> list[Mark]:
         """Return how the positions `[start, stop)` failed or were settled without an ack.
 
         The oldest mark comes first. Marks from before a group's last reset are left out, unless
@@ -173,15 +240,20 @@ class Outcomes(View):
         """
         blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
         rows = dict(self._store.scan(_row_key(start), _row_key(blocks.stop * BLOCK)))
+        if with_attempts:
+            bounds = _row_key(start, _ATTEMPT_ROWS), _row_key(blocks.stop * BLOCK, _ATTEMPT_ROWS)
+            rows.update(self._store.scan(*bounds))
         for block in blocks:
             rows |= self._writing.get(block, {}) | self._fresh.get(block, {})
         found = []
         for key, value in rows.items():
             (last, tag) = _KEY.unpack_from(key, len(_ROWS))
             (first, lsn) = _VALUE.unpack_from(value)
-            group = key[len(_ROWS) + _KEY.size :].decode()
+            is_attempt = tag >= _ATTEMPT_TAG
+            group = key[len(_ROWS) + _KEY.size + is_attempt :].decode()
             if (
                 first < stop
+                and (with_attempts or not is_attempt)
                 and start <= last
                 and (of_all or lsn >= self._created_at.get(group, (0, 0))[0])
             ):
@@ -199,7 +271,8 @@ class Outcomes(View):
             parts.append({_HEAD: msgspec.msgpack.encode(head)})
         self._is_head_changed = False
         trimmed, self._trimmed = self._trimmed, first
-        stale = [(_ROWS, _row_key(first))] if first > trimmed else []
+        prefixes = (_ROWS, _ATTEMPT_ROWS) if first > trimmed else ()
+        stale = [(prefix, _row_key(first, prefix)) for prefix in prefixes]
         return Changes((row for part in parts for row in part.items()), stale=stale)
 
     def end_checkpoint(self) -> None:
@@ -207,5 +280,5 @@ class Outcomes(View):
         self._writing = {}
 
 
-def _row_key(position: int) -> bytes:
-    return _ROWS + _KEY.pack(position, 0)
+def _row_key(position: int, prefix: bytes = _ROWS) -> bytes:
+    return prefix + _KEY.pack(position, 0)

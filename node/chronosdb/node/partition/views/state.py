@@ -356,10 +356,8 @@ class PartitionState:
                 self.results.add(stored.result_id, stored.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED | Kind.PRODUCERS | Kind.HOLD:
                 self._apply_to_transactions(record)
-            case Kind.WITHDRAW:
-                self.outcomes.withdraw(record)
-            case Kind.FAILURE:
-                self.outcomes.fail(record, self.trimmed_position)
+            case Kind.WITHDRAW | Kind.FAILURE | Kind.ATTEMPTS:
+                self.outcomes.apply(record, self.trimmed_position)
             case Kind.START:
                 self.deleted_below = max(self.deleted_below, records.read_log_start(record))
             case Kind.EPOCH | Kind.SEAL:

@@ -16,7 +16,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
-from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored import attempts, records
 from chronosdb.node.partition.stored.due import earliest_ms
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
@@ -32,12 +32,15 @@ from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, ids_taken
+from chronosdb.wire.messages import WorkerInfo, encode
 from chronosdb.wire.single import SingleEvent, join_events
 
 #: Approximate bytes of a record besides its body.
 _OVERHEAD: Final = 128
 #: A SETTLE record takes more acks until it has this many runs and callbacks.
 _JOINED_RUNS: Final = 4096
+#: An ATTEMPTS record does so until it has this size. A story reads all of it.
+_JOINED_BYTES: Final = 16 * 1024
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
 #: A group's new incarnation gets a later time than the last one that its name had. If that one is
@@ -52,6 +55,27 @@ PublishOutcome = Callable[["Placement | ChronosError"], None]
 
 def ignore(_: ChronosError | None) -> None:
     """Do nothing. This is the completion callback for log writes that nobody waits for."""
+
+
+class AllOutcomes:
+    """Joins several writes. `outcome` gets the first error, once `seal` and all have been called."""
+
+    def __init__(self, outcome: Outcome) -> None:
+        self._outcome = outcome
+        self._left = 1
+        self._error: ChronosError | None = None
+
+    def add(self) -> Outcome:
+        """Return the callback for one more write."""
+        self._left += 1
+        return self.seal
+
+    def seal(self, error: ChronosError | None = None) -> None:
+        """Note that no more writes will be added."""
+        self._error = self._error or error
+        self._left -= 1
+        if not self._left:
+            self._outcome(self._error)
 
 
 class Placement(Struct, frozen=True):
@@ -336,6 +360,55 @@ class SettleProposal:
         self._on_committed = None
 
 
+class AttemptsProposal:
+    """A request to record a group's attempts. Further ones can join it while it is queued."""
+
+    sheddable = False
+    exclusive = False
+    acks = Acks.QUORUM
+
+    def __init__(self, group: str, state: GroupState) -> None:
+        self._group = group
+        self._state = state
+        self._by_worker: dict[WorkerInfo | None, bytes] = {}
+        self._outcomes: list[Outcome] = []
+        self._decided = False
+        self.nbytes = _OVERHEAD + len(group)
+
+    @property
+    def open(self) -> bool:
+        """Whether more attempts can join this request."""
+        return not self._decided and self.nbytes < _JOINED_BYTES
+
+    def add(self, worker: WorkerInfo | None, rows: bytes, outcome: Outcome) -> None:
+        """Add a worker's packed rows. `outcome` is called when the write succeeds or fails."""
+        if worker is not None and worker not in self._by_worker:
+            self.nbytes += len(encode(worker))
+        self.nbytes += len(rows)
+        self._by_worker[worker] = self._by_worker.get(worker, b"") + rows
+        self._outcomes.append(outcome)
+
+    def decide(self, staging: Staging) -> Draft | None:
+        self._decided = True
+        if not staging.is_current(self._group, self._state):
+            return None
+        body = attempts.Attempts(self._group, list(self._by_worker.items()))
+        return attempts.draft(body, staging.now_ms, staging.epoch)
+
+    def committed(self) -> None:
+        self._report(None)
+
+    def refused(self, error: ChronosError) -> None:
+        self._decided = True
+        self._report(error)
+
+    def _report(self, error: ChronosError | None) -> None:
+        for outcome in self._outcomes:
+            outcome(error)
+        self._outcomes.clear()
+        self._by_worker.clear()  # The group keeps its last proposal.
+
+
 @dataclass(frozen=True, slots=True)
 class WriteProposal:
     """A proposal whose log record is built by a callback, which may return None to skip it."""
@@ -398,7 +471,7 @@ def loans(state: GroupState, change: records.LoanChange, outcome: Outcome) -> Wr
     return WriteProposal(draft, outcome, _OVERHEAD + len(change.lent) + 48 * len(change.ends))
 
 
-def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
+def failure(state: GroupState, note: records.FailureNote, outcome: Outcome) -> WriteProposal:
     """Build a proposal that logs why a delivery failed. It is dropped under overload."""
 
     def draft(staging: Staging) -> Draft | None:
@@ -407,7 +480,7 @@ def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
         return records.failure(note, staging.now_ms, staging.epoch)
 
     text = len(note.reason) + (len(note.error.traceback) if note.error else 0)
-    return WriteProposal(draft, lambda _: None, 4 * _OVERHEAD + len(note.runs) + text, True)
+    return WriteProposal(draft, outcome, 4 * _OVERHEAD + len(note.runs) + text, True)
 
 
 def withdraw(

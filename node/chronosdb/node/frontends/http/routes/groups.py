@@ -42,7 +42,8 @@ class GroupChange(Input):
     """The limits and retry settings to change. Null removes one."""
 
     settings: Annotated[
-        dict[Name, int | float | Annotated[str, Meta(max_length=128)] | None], Meta(max_length=64)
+        dict[Name, bool | int | float | Annotated[str, Meta(max_length=128)] | None],
+        Meta(max_length=64),
     ]
 
 

@@ -20,7 +20,9 @@ import {
 /** The label and tone of each outcome, in the order in which they matter to an operator. */
 const OUTCOMES = {
   dead: ["dead letter", "bad"],
+  failed: ["failed", "bad"],
   retrying: ["retrying", "warn"],
+  retried: ["retried", "warn"],
   expired: ["expired", "warn"],
   running: ["running", "info"],
   waiting: ["waiting", "info"],
@@ -30,6 +32,8 @@ const OUTCOMES = {
 };
 const SENTENCES = {
   acked: "The group has handled it.",
+  failed: "Its job failed, and is not tried again.",
+  retried: "Its job was sent again, as a new event.",
   expired: "It expired before the group handled it.",
   withdrawn: "It was withdrawn before its next attempt.",
   stopped: "It was stopped while it ran.",
@@ -54,11 +58,14 @@ const stopRequest = ({ state, stop_ts, stopped_by }) =>
     fromNow(stop_ts),
     state === "acked" ? "), but the handler finished first." : ").",
   ];
+/** Return an outcome's state, or what its worker has reported with the ack. */
+const shown = ({ state, ended_as }) =>
+  state === "acked" && ["failed", "retried"].includes(ended_as) ? ended_as : state;
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
 
 /** Show an event's state. That of a fired one is the outcome that needs attention most. */
 export function stateBadge({ state, withdrawn, groups = [] }) {
-  const worst = Object.keys(OUTCOMES).find((name) => groups.some((one) => one.state === name));
+  const worst = Object.keys(OUTCOMES).find((name) => groups.some((one) => shown(one) === name));
   if (worst || withdrawn) return outcomeBadge(worst ?? "withdrawn");
   return badge(state, state === "pending" ? "info" : "plain");
 }
@@ -75,7 +82,7 @@ export function story(topic, event) {
       [
         link(outcome.group, "group", { topic, name: outcome.group }),
         " ",
-        outcomeBadge(outcome.state),
+        outcomeBadge(shown(outcome)),
         outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
@@ -89,7 +96,7 @@ export function story(topic, event) {
   );
 }
 
-function sentence({ state, attempt, next_ts, worker, letter_state }) {
+function sentence({ state, ended_as, attempt, next_ts, worker, letter_state }) {
   const buffered = worker && ` It is in the buffer of ${workerName(worker)}.`;
   switch (state) {
     case "running":
@@ -101,7 +108,7 @@ function sentence({ state, attempt, next_ts, worker, letter_state }) {
     case "dead":
       return `It became a dead letter${["redriven", "purged"].includes(letter_state) ? `, which was ${letter_state}` : ""}.`;
     default:
-      return SENTENCES[state];
+      return SENTENCES[shown({ state, ended_as })];
   }
 }
 
