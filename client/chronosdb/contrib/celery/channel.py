@@ -22,7 +22,7 @@ from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import is_migration, is_task_consumer, mark_revoked
-from chronosdb.contrib.celery.leases import Lease, Leases
+from chronosdb.contrib.celery.leases import RECEIVED, Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
 from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks, restore_route
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
@@ -89,6 +89,8 @@ class Channel(StdChannel):
         self._inherited: dict[str, Consumer] = {}
         strategy = connection.client.transport_options.get("queue_order_strategy")
         self._queues_in_order = strategy == "priority"
+        #: Whether the stories of failed tasks get their messages and tracebacks.
+        self.stores_tracebacks = bool(connection.client.transport_options.get("store_tracebacks"))
         self._open()
 
     def _open(self) -> None:
@@ -547,6 +549,8 @@ class Channel(StdChannel):
             self.basic_ack(tag)
         message = self._message(envelope, tag, redelivered=lease.event.attempt > 1)
         message.reservation = lease if lease.feed.reserves else None  # type: ignore[attr-defined]
+        if lease.feed.reserves and isinstance(envelope.task_id, str):
+            RECEIVED[envelope.task_id] = lease
         return message
 
     def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:

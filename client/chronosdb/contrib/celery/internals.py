@@ -13,7 +13,7 @@ from functools import cache, partial
 from importlib import import_module
 from pkgutil import resolve_name
 from types import FunctionType
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 from chronosdb.contrib.celery.runtime import thread_id
@@ -35,7 +35,14 @@ NAMES: Final = {
     "celery.worker.worker:WorkController.semaphore": "frees the slot of a task that may not start",
     "celery.worker.request:Request.on_accepted": "is a thread's last step before a task",
     "celery.worker.request:Request.execute_using_pool": "is the last step before a child process",
+    "celery.worker.request:Request.on_success": "learns that a task has ended",
+    "celery.worker.request:Request.on_failure": "learns of a task's exception",
+    "celery.worker.request:Request.on_timeout": "learns that a task has reached its time limit",
+    "celery.worker.request:Request.send_event": "tells what became of a task whose process died",
+    "celery.worker.state:should_stop": "tells a shutdown from the loss of a process",
+    "celery.worker.state:should_terminate": "tells that too",
     "celery.worker.request:Request.acknowledged": "tells that a child process has begun a task",
+    "billiard.einfo:ExceptionWithTraceback": "wraps the exception of a failed task",
     "billiard.pool:ApplyResult._write_to": "tells that a task was written to a child process",
     "celery.worker.state:requests": "must forget a prefetched task whose lease has ended",
     "celery.worker.state:reserved_requests": "must forget that task too",
@@ -203,7 +210,7 @@ def slot_releaser(worker: Any) -> Callable[[], None] | None:
 
 
 def intercept(request: Any, method: str, replacement: Callable[..., None]) -> None:
-    """Have the next call of a request's `on_accepted` or `execute_using_pool` go elsewhere."""
+    """Have the next call of one of a request's methods go elsewhere."""
 
     def once(*arguments: Any) -> None:
         del vars(request)[method]
@@ -239,6 +246,22 @@ def forget_request(request: Any) -> None:
     state.reserved_requests.discard(request)
     if state.requests.get(request.id) is request:  # It may have been delivered again.
         del state.requests[request.id]
+
+
+def exception_of(info: Any) -> BaseException:
+    """Return the exception in billiard's `ExceptionInfo`, which may have wrapped it."""
+    error = info.exception
+    is_wrapped = isinstance(error, resolve_name("billiard.einfo:ExceptionWithTraceback"))
+    return cast("BaseException", error.exc if is_wrapped else error)
+
+
+def is_worker_stopping() -> bool:
+    """Tell whether this process's worker has been told to shut down."""
+    state = import_module("celery.worker.state")
+    return any(
+        code is not None and code is not False
+        for code in (state.should_stop, state.should_terminate)
+    )
 
 
 def mark_revoked(task_id: object) -> None:

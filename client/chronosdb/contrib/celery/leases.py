@@ -7,9 +7,10 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
+from weakref import WeakValueDictionary
 
-from chronosdb.client import ChronosError, ConnectionLost, NotFound
+from chronosdb.client import ChronosError, ConnectionLost, ErrorTrace, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.budget import Allowance, most_credits, period_at
 from chronosdb.contrib.celery.names import GROUP
@@ -108,7 +109,19 @@ class Feed:
         self._wake()
 
 
-@dataclass(slots=True, eq=False)
+class Ending(NamedTuple):
+    """How a task has ended: the arguments of `Delivery.report`, and the reason if it is requeued."""
+
+    ended_as: Literal["succeeded", "failed", "retried"]
+    reason: str = ""
+    error: ErrorTrace | None = None
+    repeats_as: Literal["interrupted", "nacked", "timed_out", "worker_lost"] = "nacked"
+
+
+SUCCEEDED: Final = Ending("succeeded")
+
+
+@dataclass(slots=True, weakref_slot=True, eq=False)
 class Lease:
     """A message that the channel holds, with its latest delivery."""
 
@@ -122,11 +135,28 @@ class Lease:
     #: Whether it stays in this worker until then; see `Leases.hand_over`.
     is_pinned: bool = False
     task: str | None = None
+    #: None until its task has ended, and after a success that the ack describes by itself.
+    ending: Ending | None = None
+    is_acked: bool = False
+    is_reported: bool = False
+
+    def report(self) -> None:
+        """Report the ending, if there is a new one. This also acks. Safe in any thread."""
+        if (ending := self.ending) is not None and not self.is_reported:
+            self.is_reported = True
+            try:
+                self.event.report(ending.ended_as, ending.reason, error=ending.error)
+            except ChronosError as error:
+                log.warning("the outcome of %r is not stored: %r", self.event.message_id, error)
 
     def allow_move(self) -> bool:
         """Let the message go to another worker until it starts. Return False if it has gone."""
         self.is_movable = True
         return self.event.allow_move()
+
+
+#: The leases of the tasks that this process has received, by task id.
+RECEIVED: Final[WeakValueDictionary[object, Lease]] = WeakValueDictionary()
 
 
 class Leases:
@@ -267,6 +297,7 @@ class Leases:
             may_start = False
         with self._lock:
             if may_start and ack:
+                lease.is_acked = True
                 self._remember(lease.identity)
             if ack or not may_start:
                 self._drop(lease)
@@ -278,18 +309,22 @@ class Leases:
     def ack(self, lease: Lease) -> None:
         """Acknowledge a message at the next `flush`."""
         self._remember(lease.identity)
-        self._unsent_acks.append(lease.event)
+        lease.is_acked = True
+        if lease.ending is None:
+            self._unsent_acks.append(lease.event)
+        else:
+            lease.report()
         self._drop(lease)
 
     def requeue(self, lease: Lease) -> None:
         """Return a message to its queue. This never makes it a dead letter."""
         self._drop(lease)
-        lease.event.release()
+        lease.event.release(lease.ending.repeats_as if lease.ending else "interrupted")
 
     def reject(self, lease: Lease, reason: str) -> None:
         """Move a message to the dead-letter topic."""
         try:
-            lease.event.dead_letter(reason)
+            lease.event.dead_letter(reason, error=lease.ending.error if lease.ending else None)
         except ChronosError as error:
             name = lease.event.message_id
             log.warning("message %r was not rejected, and may return: %r", name, error)

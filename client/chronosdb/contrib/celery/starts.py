@@ -34,12 +34,14 @@ from chronosdb.contrib.celery.internals import (
     worker_of,
 )
 from chronosdb.contrib.celery.leases import Lease, StartControl
+from chronosdb.contrib.celery.outcomes import on_revoked, watch
 from chronosdb.contrib.celery.stops import note_origin
 
 
 def check_starts(callback: object) -> StartControl:
     """Check the tasks of the worker that has this callback, and return for which that is certain."""
     signals.task_received.connect(_on_received, weak=False, dispatch_uid=__name__)
+    signals.task_revoked.connect(on_revoked, weak=False, dispatch_uid=__name__)
     if (worker := worker_of(callback)) is None:
         return StartControl(frozenset())
     consumer = worker.consumer
@@ -73,6 +75,7 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
         return
     if request.task.acks_late:
         note_origin(request, lease.feed.topic, lease.event)
+    watch(request, lease, has_details=request.message.channel.stores_tracebacks)
     if not _is_put_off(sender, request):
         lease.allow_move()
     pool = sender.pool

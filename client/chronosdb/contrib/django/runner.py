@@ -14,7 +14,15 @@ from django.core.cache import caches
 from django.urls import get_script_prefix, set_script_prefix
 from django.utils import timezone
 
-from chronosdb.client import AuthError, ChronosError, LeaseLost, Reject, RetryLater, Seams
+from chronosdb.client import (
+    AuthError,
+    ChronosError,
+    ErrorTrace,
+    LeaseLost,
+    Reject,
+    RetryLater,
+    Seams,
+)
 from chronosdb.client.sync import SyncDelivery
 from chronosdb.contrib.django import databases, logs, records, telemetry
 from chronosdb.contrib.django.backend import ChronosBackend, TaskAbandoned, why_abandoned
@@ -41,7 +49,7 @@ _WATCH_MAX_S: Final = 300.0
 #: again every `_OFFER_S`.
 _DEPLOY_S: Final = 300.0
 _OFFER_S: Final = 2.0
-#: The delay of a nack that is only to record a failure. The ack follows at once.
+#: The delay of a nack that records a failure on a node before 0.11.0. The ack follows at once.
 _UNTIL_ACK_S: Final = 5.0
 
 
@@ -70,6 +78,8 @@ class Runner:
                 self._report_if_abandoned(event)
             return
         result_id = self._result_id(event)
+        if result_id != event.message_id:  # Repeats are logged under the event's id.
+            _log.info("task %r is the event %r", result_id, event.message_id)
         with self._alone(result_id), self._with_databases(event):
             with _waiting_out_outages():
                 result = self._start(event, result_id)
@@ -130,6 +140,10 @@ class Runner:
         if result.is_finished:
             if event.schedule_ts == dead_ts:  # Its worker could save only the result.
                 event.dead_letter(result.errors[-1].traceback)
+            elif result.status == "FAILED":
+                last = result.errors[-1]
+                name = last.exception_class_path.removeprefix("builtins.")
+                event.report("failed", error=ErrorTrace(name, "", last.traceback))
             return None
         # An earlier attempt has crashed. Further crashes may make the task a dead letter, so watch
         # it.
@@ -206,12 +220,14 @@ class Runner:
         is_dead = self._backend.config.dead_letters and not event.is_stopping
         payload = records.encode(result, event.schedule_ts if is_dead else None)
         self._save_patiently(result.id, payload)
-        if event.is_stopping:
+        if event.has_seen_stop:
             return
         try:
             if is_dead:
                 event.dead_letter(error=error)
-            else:
+            elif event.can_report:
+                event.report("failed", error=error)
+            elif not event.is_stopping:
                 event.nack(_UNTIL_ACK_S, counts=False, error=error)
                 event.ack()
         except ChronosError as refusal:
