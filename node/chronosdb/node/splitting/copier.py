@@ -36,7 +36,7 @@ _STEP_RECORDS: Final = 128
 _SAVE_BYTES: Final = 16 * 1024 * 1024
 #: Clients wait while a copy is opened, which reads its last segment and applies the records after its
 #: checkpoint. Neither is longer than this.
-_OPENING_BYTES: Final = 64 * 1024
+_OPENING_BYTES: Final = 256 * 1024
 #: How often a copy that has caught up looks for new records, before and during the sealing.
 _FOLLOW_S: Final = 0.1
 _SEALING_S: Final = 0.01
