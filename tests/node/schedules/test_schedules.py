@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.broker import start_order
 from chronosdb.node.broker.broker import Broker as NodeBroker
+from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.schedules import agenda, scheduler
@@ -86,6 +87,11 @@ async def test_an_unrecorded_occurrence_is_not_stored_again(
 ) -> None:
     """The node crashes after the publish but before recording progress in the metadata."""
     submit = Metadata.submit
+    serve = StandalonePartitions._serve
+
+    async def serve_slowly(*arguments, task_status) -> None:
+        await trio.sleep(5)
+        await serve(*arguments, task_status)
 
     async def hang_on_progress(self: Metadata, command: Command, **options: bool) -> Result:
         if isinstance(command, AdvanceSchedules):
@@ -99,7 +105,7 @@ async def test_an_unrecorded_occurrence_is_not_stored_again(
         monkeypatch.undo()
         if is_deferred:
             monkeypatch.setattr(start_order, "FEW_PARTITIONS", 0)
-            one.node.threads.delay_s = lambda: 0.01
+            monkeypatch.setattr(StandalonePartitions, "_serve", serve_slowly)
         await one.crash_and_restart(away_ms)
         got += await one.receive_for(3 * MINUTE_MS)
         assert occurrences(got) == [START_MS + MINUTE_MS, START_MS + 2 * MINUTE_MS]

@@ -294,10 +294,8 @@ class Scheduler:
         async def send(topic: str, index: int) -> None:
             with suppress(ChronosError):  # Sending reports the failure.
                 await self._broker.ensure_open(topic, index)
-            # Opening a deferred partition shows which occurrences it already has.
-            new = [row for row in rows[topic, index] if not self._sender.is_stored(row.message_id)]
             try:
-                await self._sender.send(topic, index, new)
+                await self._sender.send(topic, index, rows[topic, index])
             except ChronosError as error:
                 errors.append(error)
 
