@@ -6,8 +6,10 @@ import logging
 from typing import Any
 
 import pytest
+import trio
 from trio.testing import MockClock
 
+from chronosdb.node.replication.replica_manager import ReplicaManager
 from chronosdb.wire.errors import Overloaded
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
@@ -92,3 +94,26 @@ async def test_failed_checkpoints_are_logged_once_each_time_the_disk_fills(
             ]
             node.disk.capacity += 10_000_000
             await node.wait(60_000)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_down", [False, True])
+async def test_a_node_that_opens_its_replicas_is_not_reported_missing(
+    nodes, monkeypatch, caplog, is_down
+):
+    hold = ReplicaManager.hold
+
+    async def slowly(manager, *arguments):
+        await trio.sleep(30 if manager is nodes["n3"].mode.replica_manager else 0)
+        await hold(manager, *arguments)
+
+    await nodes.topic(replication=1)
+    await nodes.stop()
+    caplog.clear()
+    if not is_down:
+        monkeypatch.setattr(ReplicaManager, "hold", slowly)
+        nodes["n3"].launch()
+    nodes["n1"].launch()
+    nodes["n2"].launch()
+    await trio.sleep(40)
+    assert ("have no leader" in caplog.text) == is_down

@@ -115,7 +115,8 @@ class Controller:
         self._history = FailureHistory(options.settled_ms / 1000)
         #: When each node's disk last recovered.
         self._recovered_s: dict[str, float] = {}
-        self.elections = Elections(me, metadata, calls)
+        # Late binding: `reaches` is assigned after construction.
+        self.elections = Elections(me, metadata, calls, lambda node: self.reaches(node))  # noqa: PLW0108
         self._transfers = LeadershipTransfers(me, calls)
         self._reassigner = Reassigner(
             me, metadata=metadata, controller=self, transfers=self._transfers, options=options

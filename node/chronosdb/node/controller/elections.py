@@ -108,8 +108,11 @@ class Fencing:
 class Elections:
     """Elects partition leaders for the controller."""
 
-    def __init__(self, me: str, metadata: Metadata, calls: RpcEndpoint) -> None:
+    def __init__(
+        self, me: str, metadata: Metadata, calls: RpcEndpoint, reaches: Callable[[str], bool]
+    ) -> None:
         self._me = me
+        self._reaches = reaches
         self._metadata = metadata
         self._calls = calls
         #: Checks whether a local replica could lead at once.
@@ -173,7 +176,9 @@ class Elections:
                 )
         left = [leadership for leadership in leaderships if leadership not in elected]
         await alter(self._metadata, [*elected.values(), *leader_removals(left, eligibility)])
-        self._log_results(elected, left)
+        # A node that is connected and still opening its replicas is no reason for a warning.
+        starting = {node for node in eligibility.unheard if node == self._me or self._reaches(node)}
+        self._log_results(elected, [one for one in left if starting.isdisjoint(one.isr)])
 
     async def _prefer_ready(
         self,

@@ -180,6 +180,8 @@ class LeaderEligibility:
     #: Nodes that keep failing, and have not been well for long enough.
     unsteady: frozenset[str] = frozenset()
     machine_of: MachineOf = field(default_factory=dict)
+    #: Nodes that have sent no heartbeat since their start. A node opens its replicas first.
+    unheard: frozenset[str] = frozenset()
 
     @property
     def preferred(self) -> frozenset[str]:
@@ -230,6 +232,7 @@ def assess_eligibility(
         slow=slow,
         unsteady=unsteady,
         machine_of=view.machine_of(),
+        unheard=frozenset(n.node for n in nodes if not _has_heartbeat(detector, n)),
     )
 
 
