@@ -35,6 +35,8 @@ from chronosdb.wire import messages as m
 _PAGE_BYTES: Final = 1024 * 1024
 #: The events of a page that are restored by one record, in steps of heavy work.
 _STEP_EVENTS: Final = 128
+#: A dry run, which precedes most restores, writes nothing and can take more in the same time.
+_DRY_STEP_EVENTS: Final = 384
 
 
 class Restorer:
@@ -84,8 +86,9 @@ class Restorer:
                 has_ended = False
                 at_ms = found.times_ms.item(last)
                 mark = found.marks.item(last)
-            for start_row in range(0, batch.count, _STEP_EVENTS):
-                rows = slice(start_row, min(batch.count, start_row + _STEP_EVENTS))
+            step = _DRY_STEP_EVENTS if request.dry_run else _STEP_EVENTS
+            for start_row in range(0, batch.count, step):
+                rows = slice(start_row, min(batch.count, start_row + step))
                 counts += await self._restore_step(leader, request, found, batch, rows)
         if not request.has_filter:
             counts["forgotten"] += sum(one <= mark for one in found.deleted)
@@ -160,7 +163,7 @@ class Restorer:
                 return None if request.has_filter or has_moved else "erased"
             due_ms = batch.due[row]
             expires_ms = batch.expires(row)
-            if request.key not in {None, batch.key(row)}:
+            if request.key is not None and request.key != batch.key(row):
                 return None
             if not request.start_ms <= due_ms < request.end_ms:
                 return None
@@ -174,7 +177,9 @@ class Restorer:
                 "expired": expires_ms is not None and expires_ms <= now_ms,
                 "overdue": due_ms <= now_ms and not request.overdue,
             }
-            return next((name for name, applies in reasons.items() if applies), "restored")
+            if not any(reasons.values()):
+                return "restored"
+            return next(name for name, applies in reasons.items() if applies)
 
         return [outcome(row) for row in range(batch.count)]
 
