@@ -113,6 +113,7 @@ from chronosdb.wire.limits import (
     MAX_CREDITS,
     MAX_DELAY_MS,
     MAX_MEMBER_CHARS,
+    MAX_PARTITIONS_PER_TOPIC,
     MAX_PAUSE_REASON_CHARS,
     MAX_TIME_MS,
     MIN_TIME_MS,
@@ -591,10 +592,24 @@ class Client:
         )
 
     async def story(
-        self, topic: str, message_id: MessageId, *, key: Key | None = None
+        self,
+        topic: str,
+        message_id: MessageId,
+        *,
+        key: Key | None = None,
+        place: tuple[int, int] | None = None,
     ) -> Story | None:
-        """Return an event with its outcome and failed attempts in each group; see `get`."""
-        return await self._look_up(topic, message_id, key, Lookup.story)
+        """Return an event with its outcome and failed attempts in each group; see `get`.
+
+        If several events have had the id, `place` names one by its partition and offset.
+        """
+        if place is None:
+            return await self._look_up(topic, message_id, key, Lookup.story)
+        partition = check_count("the partition", place[0], 0, MAX_PARTITIONS_PER_TOPIC - 1)
+        offset = check_count("the offset", place[1], 0, 2**63 - 1)
+        return await self._look_up(
+            topic, message_id, key, lambda one: one.story_at(partition, offset)
+        )
 
     # ---- pending events ----------------------------------------------------------------------
 

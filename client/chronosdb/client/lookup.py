@@ -50,11 +50,15 @@ class Lookup:
         """Return the event that `get` finds with its outcome in each group, or None."""
         if (event := await self.get()) is None:
             return None
-        request = m.GetStory(0, self._topic, event.partition, self._message_id, self._partitions)
-        reply = await self._cluster.call(request)
+        return await self.story_at(event.partition, None)
+
+    async def story_at(self, partition: int, offset: int | None) -> Story | None:
+        """Return the story of the id's event at an offset, or of its newest in a partition."""
+        request = m.GetStory(0, self._topic, partition, self._message_id, self._partitions, offset)
+        reply = request.check(await self._cluster.call(request))
         if not reply.event.state:
             return None
-        event = stored_event(event.partition, reply.event)
+        event = stored_event(partition, reply.event)
         return Story(event, reply.position, reply.fired_ms, reply.withdrawn, reply.groups)
 
     async def change(

@@ -2816,6 +2816,10 @@ export interface operations {
                 key_base64?: string;
                 /** @description The event's id. */
                 message_id: string;
+                /** @description The partition's number, from 0. */
+                partition?: number;
+                /** @description The event's place in its partition's publish order. */
+                offset?: number;
             };
             header?: never;
             path: {

@@ -21,7 +21,7 @@ from tests.node.events.support import (
     outcome,
     queue_up,
 )
-from tests.node.groups.running_jobs import Line
+from tests.node.groups.running_jobs import Line, crash
 from tests.node.partition.support import KB, NODE, SHORT, SMALL, days, fill_up, restart_and_wait
 from tests.node.splitting.support import KEYS, home
 from tests.support.feature_levels import NAMES, mixed, roll
@@ -106,6 +106,19 @@ async def test_a_reported_success_stores_nothing_without_a_history(autojump_cloc
             (await anext(events)).report("succeeded")
         assert (await outcome(db)).ended_as == "succeeded"
     assert {Kind.FAILURE, Kind.ATTEMPTS}.isdisjoint(one.kind for one in open_log(node.disk).scan())
+
+
+async def test_an_earlier_event_of_an_id_has_its_own_story(node, db):
+    await queue_up(db, "ab")
+    async with consume(db) as events:
+        await db.publish("t", b"", message_id="a", key="k", after=60, replace=True)
+        (await anext(events)).report("retried")
+    assert (await db.story("t", "a")).event.state == "pending"
+    assert (await db.story("t", "a", place=(0, 0))).of("g").ended_as == "retried"
+    for offset in (1, 99):
+        assert await db.story("t", "a", place=(0, offset)) is None
+    story = await Api(node).call("GET", "/topics/t/story", message_id="a", partition=0, offset=0)
+    assert story["groups"][0]["ended_as"] == "retried"
 
 
 async def test_bad_arguments_are_refused(db):
@@ -214,6 +227,7 @@ async def test_after_an_early_ack_a_history_waits_for_the_end(db):
     await queue_up(db, "a")
     async with consume(db, reserves=True) as events:
         event = await start_acked(events)
+        assert (await outcome(db)).ended_as is None
         now = await told(db)
         assert now.ended_as is None
         assert endings(now) == [(1, "started")]
@@ -288,6 +302,25 @@ async def test_an_http_clients_attempts_have_the_times_of_their_leases(node, db)
     assert now["ended_as"] == "failed"
     found = [(one["worker"]["pid"], round(one["duration_ms"] / 1000)) for one in now["attempts"]]
     assert found == [(1, 1), (2, 2)]
+
+
+async def test_an_http_clients_attempt_loses_only_its_times_in_a_crash(node, db):
+    await keep_history(db)
+    await queue_up(db, "a")
+    pulled = await Api(node).call("POST", f"{GROUP}/pull", wait=1)
+    await crash(node)
+    await Api(node).call("POST", f"{GROUP}/ack", 204, receipts=[pulled["events"][0]["receipt"]])
+    [attempt] = (await outcome(db)).attempts
+    assert attempt.ended_as == "succeeded"
+    assert attempt.started_ts is None
+
+
+async def test_a_priority_keeps_a_history_if_its_queue_does(db):
+    for topic in ("celery", "celery__p3"):
+        await db.create_topic(topic)
+        await db.create_group(topic, "celery")
+    await db.update_group("celery", "celery", history=True)
+    assert (await db.group("celery__p3", "celery")).controls.history
 
 
 async def test_a_webhooks_calls_are_attempts(clock):

@@ -7,6 +7,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 from msgspec import Meta, Struct, field
 
 from chronosdb.wire.choices import AttemptEnding, JobEnding, OutcomeState
+from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
     Answer,
@@ -141,6 +142,14 @@ class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=3
 
     message_id: RawId
     partitions: ChosenOf = 0
+    #: Names one of the id's events. Nodes before 0.11.0 ignore this, and answer for the newest.
+    offset: Count | None = None
+
+    def check(self, reply: StoryReply) -> StoryReply:
+        """Return the response, or raise Conflict if an older node has told another event's story."""
+        if reply.event.state and self.offset not in {None, reply.event.offset}:
+            raise Conflict("the partition's leader tells only the newest event's story: upgrade it")
+        return reply
 
 
 class GroupEventsPage(Answer, frozen=True, array_like=True, tag=333):

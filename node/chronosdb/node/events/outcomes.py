@@ -70,7 +70,7 @@ def ended_as(leader: Partition, state: str | None, marks: Sequence[Mark]) -> Job
         return "failed" if state == "dead" else None
     if reported := [mark.outcome for mark in marks if mark.outcome]:
         return cast("JobEnding", reported[-1])
-    latest = [mark for mark in marks if mark.is_early_ack or mark.is_exact][-1:]
+    latest = [mark for mark in marks if mark.is_attempt][-1:]
     if leader.feature_level < FeatureLevel.V8 or any(mark.is_early_ack for mark in latest):
         return None
     return "succeeded"

@@ -740,6 +740,11 @@ class Partition:
         """
         return self.find_many([message_id]).get(0)
 
+    def find_at(self, offset: int) -> Found:
+        """Do as `find` for a stored event, which need not be the newest of its id."""
+        timers = self._state.timers
+        return Found(event_state(timers, offset), offset, timers.dues_of([offset]).get(offset))
+
     def find_many(self, ids: Sequence[bytes]) -> dict[int, Found]:
         """Do as `find` for many ids, with few reads. Return the events by the index of their id."""
         state = self._state

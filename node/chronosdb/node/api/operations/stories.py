@@ -33,7 +33,11 @@ _KINDS: Final[dict[str, type[m.Message]]] = {
 
 @requests.declare("get_story", m.GetStory, Action.READ, SCAN)
 async def _story(backend: Backend, leader: Partition, request: m.GetStory) -> m.StoryReply:
-    found = await leader.read(leader.find, request.message_id)
+    found = None
+    if request.offset is None:
+        found = await leader.read(leader.find, request.message_id)
+    elif request.message_id in await _ids_at(leader, request.offset):
+        found = await leader.read(leader.find_at, request.offset)
     if found is None:
         return m.StoryReply(NO_REQUEST, events.NO_EVENT)
     event = events.encode_event(leader, found, await leader.events.one(found.offset))

@@ -57,19 +57,24 @@ class TransactionOperations(BaseSession):
         member = None if subscription is None else self._subscriptions.get(subscription)
         leader = await self._partition(topic, partition)
         opened = leader.deliveries.opened_group(group)
+        # That is `Delivery.start(ack=True)`.
+        is_early = member is not None and member.reserves and not effects
         if opened and member and (member.topic, member.group) == (topic, group):
             member.note_ack(is_like_worker=sum(stop - start for start, stop in runs) == 1)
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, since_ms)
+            if is_early:  # Before the ack, so that no story takes that for a success.
+                opened.add_attempts(member, runs, "started")
 
         def are_leased() -> bool:
             own = leader.deliveries.opened_group(group)
             return member is not None and own is not None and own.has_leases(member, held, since_ms)
 
         def settled() -> None:
-            assert member is not None
-            is_early = member.reserves and not effects  # That is `Delivery.start(ack=True)`.
-            leader.deliveries.group(group).transacted(member, runs, is_early=is_early)
+            own = leader.deliveries.group(group)
+            if member is not None and not is_early:
+                own.add_attempts(member, runs, "succeeded")
+            own.transacted(runs)
 
         inputs = Inputs(group, runs, are_leased, settled)
         return await self._backend.transactions.commit(leader, token, inputs, effects)

@@ -9,10 +9,11 @@ from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.messages import WorkerInfo
 
 
 def ack_attempts(
-    group: Group, member: Member, attempts: Iterable[tuple[int, int]]
+    group: Group, member: Member, attempts: Iterable[tuple[int, int]], worker: WorkerInfo | None
 ) -> list[Future[ChronosError | None]]:
     """Ack deliveries, given as (position, attempt), and return a future for each write.
 
@@ -29,6 +30,8 @@ def ack_attempts(
         if lease.member == member.id and (position, lease.attempt) in wanted
     }
     late = acked - held
+    if late and group.keeps_history:
+        _add_late(group, sorted(one for one in wanted if one[0] in late), worker)
     writes = []
     for positions, holder in ((held, member.id), (late, FORMER_HOLDER)):
         if positions:
@@ -36,6 +39,16 @@ def ack_attempts(
             group.ack(_runs(positions), written.set, member=holder)
             writes.append(written)
     return writes
+
+
+def _add_late(group: Group, attempts: Iterable[tuple[int, int]], worker: WorkerInfo | None) -> None:
+    """Add the acked attempts to the history whose leases began before a failover or a split."""
+    for position, attempt in attempts:
+        if position in group.queue.withheld:
+            group.attempts.succeeded(worker, position, attempt)
+        for piece in group.leases.leases(position, position + 1):
+            if piece[2].attempt == attempt:
+                group.attempts.ended(worker, piece, "succeeded")
 
 
 def _runs(positions: set[int]) -> list[tuple[int, int]]:

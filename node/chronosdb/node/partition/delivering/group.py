@@ -549,11 +549,16 @@ class Group:
         self.pool.note_finished(member.id)
         return True
 
-    def transacted(self, member: Member, runs: Sequence[Run], *, is_early: bool) -> None:
-        """End the leases of events that a transaction has acked, perhaps before they have run."""
-        held = self._held_by(member.id, runs) if self.keeps_history else ()
-        for worker, piece in member.by_holder(self.host.partition, held) if held else ():
-            self.attempts.ended(worker, piece, "started" if is_early else "succeeded")
+    def add_attempts(self, member: Member, runs: Sequence[Run], ending: str) -> None:
+        """Add the attempts that a member acks in a transaction to the history, if there is one."""
+        if self.keeps_history:
+            for worker, piece in member.by_holder(
+                self.host.partition, self._held_by(member.id, runs)
+            ):
+                self.attempts.ended(worker, piece, ending)
+
+    def transacted(self, runs: Sequence[Run]) -> None:
+        """End the leases of events that a committed transaction has acknowledged."""
         self._acked(runs, 0)
         if self.borrowed:
             self.borrowed.forget(runs)

@@ -82,11 +82,6 @@ class Mark(NamedTuple):
         return self.tag >= _ATTEMPT_TAG
 
     @property
-    def is_exact(self) -> bool:
-        """Whether this marks attempts whose ends their worker has reported."""
-        return _EXACT_TAG <= self.tag < _STARTED_TAG
-
-    @property
     def is_early_ack(self) -> bool:
         return self.tag == _STARTED_TAG
 

@@ -67,6 +67,13 @@ class Story(Event):
     groups: list[_Outcome]
 
 
+class StoryLookup(TargetLookup, kw_only=True):
+    """An event's id, and its key if known. `partition` and `offset` together name one of its events."""
+
+    partition: PartitionId | None = None
+    offset: Count | None = None
+
+
 class GroupEvent(Event):
     """A running or retrying event. Its `outcome` has only the last failure."""
 
@@ -115,11 +122,16 @@ class RetrySelection(Input):
 
 
 @routes.get("/topics/{topic}/story")
-async def get_story(call: Call, topic: Name, query: TargetLookup) -> Story:
+async def get_story(call: Call, topic: Name, query: StoryLookup) -> Story:
     """Get an event with its outcome and its failed attempts in each group."""
-    partition, count, _ = await find_one(call, topic, query.message_id, query.raw_key())
+    if place := place_of(query.partition, query.offset):
+        partition = place[0]
+        count = 0
+    else:
+        partition, count, _ = await find_one(call, topic, query.message_id, query.raw_key())
     raw_id = check_message_id(query.message_id)
-    story = await call.retry(call.session.on_leader, m.GetStory(0, topic, partition, raw_id, count))
+    request = m.GetStory(0, topic, partition, raw_id, count, query.offset)
+    story = request.check(await call.retry(call.session.on_leader, request))
     return Story(
         **reply_fields(topic, query.message_id, partition, story.event, query.max_payload),
         position=story.position,
