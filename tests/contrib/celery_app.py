@@ -194,6 +194,29 @@ def fatal(task) -> str:
     return "second try"
 
 
+def _end_as(task, label: str, way: str) -> None:
+    """End in some way, after a fifth of a second. A second delivery succeeds."""
+    note(label)
+    time.sleep(0.2)
+    if task.request.retries or task.request.delivery_info["redelivered"]:
+        return
+    if way == "death":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if way == "hang":
+        time.sleep(30)
+    if way == "retry":
+        raise task.retry(exc=ConnectionError("card 4111"), countdown=0)
+    if way == "requeue":
+        raise Reject("later", requeue=True)
+    if way == "raise":
+        raise KeyError("card 4111")
+
+
+shared_task(name="end early", bind=True)(_end_as)
+shared_task(name="end late", bind=True, acks_late=True)(_end_as)
+shared_task(name="end requeued", bind=True, acks_late=True, reject_on_worker_lost=True)(_end_as)
+
+
 class OwnRequest(Request):
     """A request class whose methods cannot be replaced by assignment."""
 

@@ -1016,7 +1016,24 @@ def test_a_failed_task_is_acked_with_its_traceback(jobs, site, db, limits):
     assert outcome.state == "acked"
     [failure] = outcome.failures
     assert "raise KeyError(context.attempt)" in failure.traceback
-    assert not failure.counts  # Otherwise the node could make it a dead letter.
+    assert outcome.ended_as == "failed"
+
+
+def test_a_failed_task_needs_no_nack(jobs, site, db):
+    db.create_topic(topic := f"{site.prefix}.default")
+    db.create_group(topic, "django")
+    db.update_group(topic, "django", history=True)
+    jobs.flaky.enqueue(1)
+    assert [one.ended_as for one in run_next(site, db).attempts] == ["failed"]
+
+
+def test_a_failed_task_that_is_delivered_again_has_still_failed(jobs, site, db):
+    jobs.flaky.enqueue(1)
+    run_next(site, db)
+    db.reset_group(f"{site.prefix}.default", "django", to="earliest", force=True)
+    outcome = run_next(site, db)
+    assert outcome.ended_as == "failed"
+    assert outcome.failures[0].error_type == "KeyError"
 
 
 @pytest.mark.long

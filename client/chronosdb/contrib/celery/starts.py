@@ -27,6 +27,7 @@ from chronosdb.contrib.celery.internals import (
     has_reached_child,
     intercept,
     intercept_waiting,
+    is_worker_stopping,
     pool_size,
     return_token,
     runs_as_usual,
@@ -144,6 +145,8 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
 
 def _execute_when_room(request: Any, pool: Any) -> None:
     """Check a task without acking it, and give it to the pool if it may start."""
+    if is_worker_stopping():
+        return  # The closed pool would never run it. It stays reserved, and goes back unstarted.
     if not _may_start(request, ack=False):
         # On this exception, the worker only frees the task's slot.
         raise TaskRevokedError(request.id)
