@@ -33,6 +33,7 @@ async def end(world):
     if world.db:
         await read_topic(world, "final ")
         await _read_outcomes(world)
+        await _read_stories(world)
         await _check_erasures(world)
         await _check_copies(world)
         await world.backups.read_all()
@@ -87,6 +88,17 @@ async def _read_outcomes(world):
     world.note("dead letters", begin_s, [(one.group, name_in(one.payload)) for one in letters])
     receipts = await world.insist(listed, world.db.replay, RECEIPTS)
     world.note("receipts", begin_s, Counter(one.payload.decode() for one in receipts))
+
+
+async def _read_stories(world):
+    """Log the outcomes of the jobs that were to fail, and of some others."""
+    publishes = world.history.publishes
+    jobs = [job for job in publishes if not job.is_side]
+    for job in dict.fromkeys([*(one for one in jobs if one.then), *jobs[:: 1 + len(jobs) // 8]]):
+        begin_s = trio.current_time()
+        where = world.program.topic, publishes[job].message_id
+        if story := await world.insist(world.db.story, *where, key=job.key):
+            world.note("outcomes", begin_s, (job, {one.group: one for one in story.groups}))
 
 
 async def _check_erasures(world):

@@ -104,6 +104,7 @@ def _choose_site(rng, program, kind):
     program.machines = rng.choice(sites.get(kind, [(1,)]))
     program.is_upgrading = program.is_cluster and rng.random() < (0.7 if program.is_real else 0.4)
     program.has_one_address = sum(program.machines) > 1 and program.seed % 5 in {1, 4}
+    program.has_history = program.seed % 4 in {0, 3} and not program.is_upgrading
     queues = {"real": ("plain", "celery", "django")[program.seed % 3], "twin": "celery"}
     program.queue = queues.get(kind, "plain")
     program.partitions = rng.choice((6, 3, 3, 1) if program.is_cluster else (1, 1, 3))

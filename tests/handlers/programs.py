@@ -19,6 +19,8 @@ TIMER_S = 3000
 WORKERS = ("async", "def")
 #: The consumers that use HTTP, and so have no connection that could tell of their death.
 OVER_HTTP = ("pull", "typescript", "webhook")
+#: The consumers that ack a task which has raised, and report its failure.
+FRAMEWORKS = ("celery", "django")
 #: A worker's handler goes on for this long after it was told to stop, and keeps its slot and key.
 WIND_UP_S = 2.0
 _TOKEN = re.compile(rb"job<([^;]+);")
@@ -32,7 +34,8 @@ class Job:
     key: str
     seconds: float
     #: On a group's first call, "fail" raises an Exception, "panic" a BaseException, and "reject"
-    #: makes a dead letter. "block" stops the whole process for `seconds`, as a call that holds the
+    #: makes a dead letter; in `FRAMEWORKS`, "fail" is final. "block"
+    #: stops the whole process for `seconds`, as a call that holds the
     #: GIL does. On every call, "crash" kills the process, and "transact" acks in a transaction.
     then: str = ""
     after_s: float = 0
@@ -129,6 +132,8 @@ class Program:
     disk_s: float = 0
     #: Whether the Python clients in the generator's process reach only a load balancer.
     has_one_address: bool = False
+    #: Whether the groups have the setting `history`.
+    has_history: bool = False
     #: By job name, the sizes of the payloads that hold more than a token.
     payload_bytes: dict = field(default_factory=dict, repr=False)
 

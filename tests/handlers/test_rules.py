@@ -8,7 +8,7 @@ from pkgutil import iter_modules
 import pytest
 
 from chronosdb import contrib
-from chronosdb.client import Client, Webhooks
+from chronosdb.client import Client, GroupOutcome, Webhooks
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
@@ -86,6 +86,17 @@ def _told_without_a_stop():
     return program, history
 
 
+_FAILS = Job("f.0", "f", 0.2, "fail")
+
+
+def _reported(name):
+    return parse(1, f"jobs will run again: reason={name} topic=t group=g count=1 ids='a.0'")
+
+
+def _story(job, ended_as):
+    return reading("outcomes", (job, {"g": GroupOutcome("g", "acked", ended_as=ended_as)}))
+
+
 BAD = {
     "every_job_is_done": case([], unstarted=[A]),
     "attempts_are_fair": case([(A, 0)], **reading("dead letters", [("g", A.name)])),
@@ -93,6 +104,8 @@ BAD = {
     "never_expired": case([(_LONG, 0), (replace(B, expires_s=5), 9)]),
     "no_needless_repeat": case([(A, 0), (A, 0.3)]),
     "repeats_have_reasons": case([(A, 0), (A, 0.3)]),
+    "reported_repeats_are_real": case([(A, 0)], reasons=[_reported("nacked")]),
+    "outcomes_are_true": case([(_FAILS, 0)], kind="celery", **_story(_FAILS, "succeeded")),
     "transactions_commit_once": case([(A, 0)], **reading("receipts", Counter({"g a.0": 2}))),
     "cancels_hold": case([(A, 0.5)], changes=[Change("cancel", A, 0.1, 0.2, "already_fired")]),
     "stops_hold": stopped([(_LONG, 0), (_LONG, 4)], has_failed=True),
@@ -709,6 +722,22 @@ def test_the_repeat_of_a_killed_workers_job_needs_its_own_reason(at_s, line, is_
     vars(history.lives[0]).update(left_s=0.5, was_killed=True)
     vars(history.calls[0]).update(end_s=0.5, has_failed=True)
     assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("name", "was_killed", "is_broken"),
+    [("interrupted", False, True), ("interrupted", True, True), ("worker_lost", True, False)],
+)
+def test_only_a_lost_workers_buffer_may_be_reported(name, was_killed, is_broken):
+    program, history = case([(A, 2, 1)], kind="celery", workers=2, reasons=[_reported(name)])
+    vars(history.lives[0]).update(left_s=0.5, was_killed=was_killed)
+    assert ("reported_repeats_are_real" in broken(program, history)) == is_broken
+
+
+def test_a_history_must_have_a_finished_jobs_attempt():
+    program, history = case([(A, 0)], **_story(A, "succeeded"))
+    assert "outcomes_are_true" not in broken(program, history)
+    assert "outcomes_are_true" in broken(replace(program, has_history=True), history)
 
 
 @pytest.mark.parametrize(("killed_s", "is_broken"), [(299, True), (301, False)])

@@ -90,6 +90,8 @@ class World:
                 await self.insist(self.db.group, program.topic, group.name, despite=NotFound)
             elif group.kinds != {"fetch"}:
                 await self._create_group(group)
+            if program.has_history and group.kinds != {"fetch"}:
+                await self.insist(self.db.update_group, program.topic, group.name, history=True)
             for name, value in group.limits.items():
                 await self.set_limit(group.name, name, value)
 

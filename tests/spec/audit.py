@@ -183,6 +183,18 @@ async def story(world, model, message_id, key):
             expect("story's hold", found.held_by, None)
         failures = [(one.attempt, one.reason) for one in found.failures]
         expect("story's failures", failures, model.failures(group, event))
+        endings = {"acked": outcome.reported or "succeeded", "dead": "failed"}
+        expect("story's ending", found.ended_as, endings.get(found.state))
+        _history(found, group, outcome)
+
+
+def _history(found, group, outcome):
+    """Check a history. It may also have attempts that the node has ended, and earlier letters'."""
+    attempts = [(one.attempt, one.ended_as) for one in found.attempts]
+    if not group.has_history:
+        expect("story's attempts", attempts, [])
+    for known in outcome.attempts[-1:]:
+        expect("story's last attempt", known, set(attempts))
 
 
 async def erased(world, model):

@@ -51,6 +51,10 @@ class Subscriber:
     async def ack(self, held):
         await held.handle.ack()
 
+    async def report(self, held, ended_as, reason):
+        held.handle.report(ended_as, reason, error=LookupError(reason))
+        await trio.sleep(1)
+
     async def extend(self, held):
         await held.handle.extend(1)
 

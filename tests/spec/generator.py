@@ -162,6 +162,8 @@ class Generator:
         self._pauses = Random(f"{seed} priorities")
         self._pause_share = 0.4 * (seed > TABLE_SEEDS and seed % PRIORITY_EVERY == 0)
         self._integration = self._pauses.choice(("celery", "django"))
+        self._outcomes = Random(f"{seed} outcomes")
+        self._endings = (None, "failed", "retried") if seed > TABLE_SEEDS else (None,)
         self._has_schedules = seed % 2 == 1
         self._has_jitter = seed > FIXED_SEEDS and seed % 4 == 3
         self._lost = count(1000)
@@ -388,6 +390,7 @@ class Generator:
         group = next(name for name in GROUPS if name not in self._model.groups)
         start = self._pick("earliest", "earliest", "latest")
         return {"via": self._via(), "group": group, "mode": mode} | {
+            "history": any(self._endings) and self._outcomes.random() < 0.6,
             "consumer": consumer,
             "start": start,
         }
@@ -447,17 +450,20 @@ class Generator:
         return self._receive() | {"times": self._pick(3, 4, 12)}
 
     def _ack(self):
+        return self._held() | {"ended_as": self._outcomes.choice(self._endings)}
+
+    def _held(self):
         return {"group": self._pick(*self._holding), "index": self._random.randrange(3)}
 
     def _release(self):
-        held = self._ack()
+        held = self._held()
         return held | {"started": held["index"] == 0}
 
     def _nack(self):
         how = self._pick({}, {"hours": 1}, {"hours": 5}, {"hours": 30}, {"final": True})
         if "hours" in how and self._random.random() < 0.5:
             how |= {"counts": False}
-        return self._ack() | how
+        return self._held() | how
 
     def _transact(self):
         verbs = (
@@ -486,7 +492,7 @@ class Generator:
             fields = self._target() | {"number": 0, "at": self._later()}
         if "at" not in fields and fields.get("expires", float("inf")) <= self._model.now:
             del fields["expires"]
-        return self._ack() | {"verb": verb, **fields}
+        return self._held() | {"verb": verb, **fields}
 
     def _schedule(self):
         pick = self._aside.choice

@@ -125,6 +125,10 @@ class Outcome:
     retry_at: float = 0
     counted: int = 0
     failures: list = field(default_factory=list)
+    #: What its consumer has reported with the ack.
+    reported: str | None = None
+    #: The attempts that their consumers have acked or nacked in time, each with how it ended.
+    attempts: list = field(default_factory=list)
     #: The retried dead letter, which the story follows.
     successor: Event | None = None
     #: Whether a running attempt was asked to stop. It is then the last.
@@ -141,6 +145,7 @@ class Group:
     consumer: str
     outcomes: dict = field(default_factory=dict)
     paused: bool = False
+    has_history: bool = False
     concurrency: int | None = None
     key_concurrency: int | None = None
     key_rate: float | None = None
@@ -795,6 +800,19 @@ class Model:
     def ack(self, group, event):
         if group.outcomes[event].state in UNFINISHED:
             group.outcomes[event].state = "acked"
+
+    def report(self, group, event, ended_as, reason):
+        """Ack a running attempt together with its failure."""
+        outcome = group.outcomes[event]
+        self.texts.setdefault(event.key, set()).update(_quoted(reason))
+        outcome.failures.append((outcome.attempt, reason))
+        outcome.reported = ended_as
+        self.ack(group, event)
+
+    def note_attempt(self, group, event, ended_as):
+        """Add an attempt that is about to end to the group's history, if it is still running."""
+        if group.has_history and (outcome := group.outcomes[event]).state == "running":
+            outcome.attempts.append((outcome.attempt, ended_as))
 
     def fail(self, group, event, reason, *, retry_at=0, counts=True, final=False):
         """End a running attempt with a failure. That of an erased event leaves no trace."""

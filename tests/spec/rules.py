@@ -389,7 +389,7 @@ class Rules:
 
     # ---- groups ------------------------------------------------------------------------------
 
-    async def create_group(self, via, group, mode, consumer, start):
+    async def create_group(self, via, group, mode, consumer, start, *, history=False):
         groups = self.model.groups
         if group in groups or consumer == "webhook" in {one.consumer for one in groups.values()}:
             return
@@ -397,6 +397,9 @@ class Rules:
         await self._via(via).create_group(group, mode, start)
         await audit.fired(self.world, self.model)
         self.model.create_group(group, mode, consumer, start)
+        if history:
+            await self.world.db.update_group(TOPIC, group, history=True)
+            groups[group].has_history = True
         if consumer == "webhook":
             await self.world.db.webhooks.create(TOPIC, group, URL)
         else:
@@ -517,12 +520,22 @@ class Rules:
     def _drop_held(self, group):
         self.held = {place: got for place, got in self.held.items() if place[0] != group}
 
-    async def ack(self, group, index):
-        """Ack a delivery. It counts even if its lease has ended."""
+    async def ack(self, group, index, ended_as=None):
+        """Ack a delivery. It counts even if its lease has ended. A subscriber may report a failure."""
         event, got = self._take_held(group, index, "ack")
-        if event:
+        if not event:
+            return
+        own = self.model.groups[group]
+        if ended_as and own.consumer == "native" and own.outcomes[event].state == "running":
+            self._failures += 1
+            reason = f"<failure {self._failures}>"
+            await self._consumers[group].report(got, ended_as, reason)
+            self.model.note_attempt(own, event, ended_as)
+            self.model.report(own, event, ended_as, reason)
+        else:
             await self._consumers[group].ack(got)
-            self.model.ack(self.model.groups[group], event)
+            self.model.note_attempt(own, event, "succeeded")
+            self.model.ack(own, event)
 
     async def nack(self, group, index, hours=0, counts=True, final=False):
         event, got = self._take_held(group, index, "nack")
@@ -534,6 +547,7 @@ class Rules:
             delay = max(0, hours - 0.5)
             await self._consumers[group].nack(got, reason, delay * 3600, counts, final)
             retry_at = delay and model.now + delay
+            model.note_attempt(own, event, "nacked")
             model.fail(own, event, reason, retry_at=retry_at, counts=counts, final=final)
 
     async def release(self, group, index, started=True):

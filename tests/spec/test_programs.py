@@ -228,6 +228,14 @@ def test_an_events_later_failures_do_not_displace_those_of_another():
     check(*timed_out, *waits, step("struggle", group="g", times=12), max_attempts=20)
 
 
+@pytest.mark.parametrize("ended_as", [None, "failed", "retried"])
+def test_an_outcome_and_a_history_are_told_and_erased(ended_as):
+    created = step("create_group", **group()[1] | {"history": True})
+    finished = RECEIVE, nack(), AUDIT, RECEIVE, step("ack", group="g", index=0, ended_as=ended_as)
+    erased = step("erase", via="native", key="ann"), step("await_erasure")
+    check(created, publish(1), *finished, AUDIT, *erased, max_attempts=2)
+
+
 def test_releasing_an_event_that_another_group_has_given_up():
     withdraw = step("cancel", via="native", id="e1", key="ann", reach="queued")
     release = step("release", group="g", index=0)

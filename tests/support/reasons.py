@@ -19,6 +19,8 @@ class Reason(NamedTuple):
     ids: frozenset[str] = frozenset()
     #: Whether it stands for no other jobs than `ids`.
     is_complete: bool = False
+    #: Whether it says that the jobs will run again, as a node does, and not only that they may.
+    is_certain: bool = False
 
 
 def parse(at_s, text):
@@ -26,7 +28,8 @@ def parse(at_s, text):
     if not (found := _LINE.search(text)):
         return None
     ids = re.findall(r"'([^']*)'", text.partition(" ids=")[2])
-    return Reason(at_s, *found.groups(), frozenset(ids), f" count={len(ids)} " in text)
+    is_complete = f" count={len(ids)} " in text
+    return Reason(at_s, *found.groups(), frozenset(ids), is_complete, "will run again" in text)
 
 
 @contextmanager

@@ -1,11 +1,11 @@
-"""Each second start has a logged reason, which the program's faults justify (I41)."""
+"""Each second start has a logged reason, which the program's faults justify, and the reverse (I41)."""
 
 from itertools import pairwise
 from math import inf
 
 from tests.handlers.history import Judged
 from tests.handlers.periods import overlap, widened
-from tests.handlers.programs import OVER_HTTP
+from tests.handlers.programs import FRAMEWORKS, OVER_HTTP
 
 #: In `History.judged`: the prefix of the number of repeats for each reason.
 REPEATS = "repeats: "
@@ -30,6 +30,68 @@ def repeats_have_reasons(view):
             else:
                 text = f"{job.name} started at {earlier.start_s:.3f} and {later.start_s:.3f}"
                 yield f"{text}; logged: {named + unnamed}, justified: {justified}"
+
+
+def reported_repeats_are_real(view):
+    """A job that a node names had started, and starts again unless something has ended it first."""
+    jobs = {one.message_id: job for job, one in view.history.publishes.items()}
+    for line in view.history.reasons:
+        if not line.is_certain or line.group != view.group.name:
+            continue
+        for job in filter(None, map(jobs.get, sorted(line.ids))):
+            yield Judged(1)
+            calls = view.by_job.get(job, [])
+            may_seem_started = _may_seem_started(view, job, line)
+            # The next start can precede the line.
+            until_s = line.at_s - (_LINE_S if may_seem_started else 0)
+            if started := [one for one in calls if one.start_s <= until_s]:
+                if len(calls) == 1 and not _may_end_first(view, started[0]):
+                    yield f"{job.name} ran only once, but {line.name} was logged at {line.at_s:.3f}"
+            elif not may_seem_started:
+                yield f"{job.name} had not started when {line.name} was logged at {line.at_s:.3f}"
+
+
+def _may_end_first(view, call):
+    """Tell whether a job may have ended between the end of its lease and its next start."""
+    job = call.job
+    is_withheld = job.expires_s is not None or view.around.ledger.may_be_withheld(job)
+    is_late_ack = not call.has_failed and view.may_have_lost_lease(call)
+    # A reset names the running jobs, which an erasure or the end of the program can overtake.
+    return is_withheld or is_late_ack or bool(view.rewinds)
+
+
+def _may_seem_started(view, job, line):
+    """Tell whether the node cannot know that an event had only waited in a consumer's buffer."""
+    span = view.history.publishes[job].called_s, line.at_s
+    if line.name == "reset":
+        return overlap(view.resets, *span)
+    is_lost = any(
+        (life.was_killed and span[0] <= life.left_s <= span[1]) or overlap(life.stalls, *span)
+        for life in view.lives
+    )
+    is_unsettled = overlap([*view.around.unsettled, *view.around.splits], *span)
+    return is_unsettled or (is_lost and line.name not in {"nacked", "interrupted"})
+
+
+def outcomes_are_true(view):
+    """A finished job's story says whether it has failed, and a history has its last attempt."""
+    for reading in view.history.read("outcomes"):
+        job, outcomes = reading.value
+        outcome = outcomes.get(view.group.name)
+        calls = view.by_job.get(job, [])
+        if outcome is None or outcome.state != "acked" or not calls or view.rewinds:
+            continue
+        last = calls[-1]
+        if last.has_failed or last.told_s < inf or last.life.was_killed or last.life.plan.release:
+            continue
+        if view.program.is_upgrading or (view.around.outages and last.life.left_s < inf):
+            continue
+        yield Judged(1)
+        fails = last.life.plan.kind in FRAMEWORKS and job.then == "fail"
+        if outcome.ended_as != ("failed" if fails else "succeeded"):
+            yield f"{job.name} has ended as {outcome.ended_as}"
+        if view.program.has_history and not outcome.attempts and not view.around.outages:
+            yield f"{job.name} has no attempts"
 
 
 def _logged(view, earlier, later):
@@ -94,4 +156,4 @@ def _request(view, earlier, later):
     )
 
 
-RULES = (repeats_have_reasons,)
+RULES = (repeats_have_reasons, reported_repeats_are_real, outcomes_are_true)

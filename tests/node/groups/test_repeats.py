@@ -220,3 +220,22 @@ async def test_the_log_says_what_it_left_out_and_nacks_hide_no_other_reason(cloc
     lost, omitted = lines()[LINES_MAX:]
     assert "reason=worker_lost" in lost
     assert omitted == "5 more jobs will run again, and were left out of this log: reason=nacked"
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+async def test_a_reserved_event_that_goes_back_is_no_repeat(clock, leaves):
+    async with standalone(clock, "a", "b") as (node, db):
+        async with join(db, reserves=True) as events:
+            await trio.sleep(0.1)
+            started, reserved = await events.poll(2, reserve=True)
+            assert await started.start()
+            if not leaves:
+                reserved.release()
+        assert await counted(node) == {"interrupted": 1}
+        assert (await db.story("t", "b")).of("g").state == "waiting"
+
+
+async def test_a_release_can_give_its_own_reason(clock):
+    async with standalone(clock, "a") as (node, db), join(db) as events:
+        (await start(events)).release("worker_lost")
+        assert await counted(node) == {"worker_lost": 1}

@@ -18,4 +18,4 @@ signals.worker_ready.connect(lambda **_: jobs.log("ready", "-"), weak=False)
 
 @app.task(name="handle")
 def handle(token):
-    jobs.run(token)
+    jobs.run_task(token)

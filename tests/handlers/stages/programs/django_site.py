@@ -29,7 +29,7 @@ if not settings.configured:
 def handle(token):
     from chronosdb.contrib.django import current_event  # noqa: PLC0415 - it needs the settings
 
-    jobs.run(token, sleep=current_event().wait_for_stop)
+    jobs.run_task(token, sleep=current_event().wait_for_stop)
 
 
 def work():

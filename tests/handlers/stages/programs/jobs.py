@@ -25,6 +25,13 @@ def names_in(payloads):
     return [found[1] for one in payloads if (found := _TOKEN.search(one))]
 
 
+def run_task(payload, sleep=time.sleep):
+    """Do a job as a framework's task, which is not repeated if it raises."""
+    run(payload, sleep=sleep)
+    if ";fail>" in payload:
+        raise RuntimeError("as asked")
+
+
 def run(payload, *, can_fail=False, sleep=time.sleep):
     """Do a job. Return "fail" or "reject" if this is the group's first call and the job says so."""
     if not (found := _TOKEN.search(payload)):
