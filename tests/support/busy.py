@@ -1,13 +1,35 @@
 """A busy process in virtual time, in which work otherwise takes no time."""
 
+from contextlib import contextmanager
 from functools import partial
 
 import trio
 
-from chronosdb.node.runtime.admission import ALLOWANCE
+from chronosdb.node.runtime.admission import ALLOWANCE, QUEUED_MAX, Waiter
 
 
 def make_busy(admission, round_s):
     """Use up the allowance, and let the work of each allowance take `round_s`."""
     admission._let_other_work_finish = partial(trio.sleep, round_s)
     admission.take(ALLOWANCE)
+
+
+def fill(gate):
+    """Make a gate shed, with work of many other callers."""
+    for lane in range(32):
+        gate.add(lane, Waiter(QUEUED_MAX // 16, bool))
+
+
+@contextmanager
+def overloaded(admission):
+    """Refuse all new work of the native and HTTP entrances during the block."""
+    ended = trio.Event()
+    admission._let_other_work_finish = ended.wait
+    admission.take(ALLOWANCE)
+    fill(admission.gate("native"))
+    fill(admission.gate("http"))
+    try:
+        yield
+    finally:
+        del admission._let_other_work_finish
+        ended.set()

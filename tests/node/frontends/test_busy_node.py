@@ -3,6 +3,7 @@
 import json
 import re
 import socket
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -10,22 +11,17 @@ from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.frontends.http import pacing
 from chronosdb.node.frontends.http.routes import ENDPOINTS
-from chronosdb.node.runtime.admission import QUEUED_MAX, Admission, Waiter
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.admission import Admission
+from chronosdb.node.runtime.streams import TcpListener, TcpStream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded, Timeout
 from tests.process.http_protocol.conversation import Conversation
-from tests.support.busy import make_busy
+from tests.support.busy import fill, make_busy
 from tests.support.http_transport import call, connected, request
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 from tests.support.secured import secured_broker, token_of
-
-
-def fill(gate):
-    """Make a gate shed, with work of many other callers."""
-    for lane in range(32):
-        gate.add(lane, Waiter(QUEUED_MAX // 16, bool))
 
 
 async def test_renewals_acks_pings_and_the_status_pass_waiting_publishes(clock):
@@ -96,11 +92,15 @@ async def test_the_publish_of_a_client_that_leaves_is_dropped_only_under_overloa
         assert node.node.service.input.used == 0
 
 
-async def test_an_http_publish_whose_caller_has_gone_is_not_stored(clock):
+@pytest.mark.parametrize("cut", [0, 30])
+async def test_an_http_publish_whose_caller_has_gone_is_not_stored(clock, cut):
     async with topic_broker(clock) as (node, client):
         make_busy(node.node.admission, 3)
         async with connected(node.node.http) as stream:
-            await stream.send_all(request("events", payload="", message_id="gone"))
+            data = request("events", payload="", message_id="gone")
+            await stream.send_all(data[:cut])
+            await wait_all_tasks_blocked()
+            await stream.send_all(data[cut:])
             await trio.sleep(2)
         await trio.sleep(2)
         assert not (await client.get("gone")).state
@@ -122,6 +122,90 @@ async def test_a_refused_http_publish_leaves_its_connection_usable(clock, cut):
         assert node.node.requests.metric().samples == [(route, 1)]
         await trio.sleep(4)
         assert (await call(stream, "events", payload="")).status == 200
+
+
+async def test_a_queued_http_publish_is_refused_before_the_one_behind_it_is_served(clock):
+    async with topic_broker(clock) as (node, client), connected(node.node.http) as stream:
+        make_busy(node.node.admission, 3)
+        await stream.send_all(request("events", payload="", message_id="first"))
+        await wait_all_tasks_blocked()
+        node.node.admission.gate("http")._shed(trio.current_time() + 2)
+        await stream.send_all(request("events", payload="", message_id="second"))
+        conversation = Conversation(stream)
+        replies = await conversation.replies() + await conversation.replies()
+        assert [one.status for one in replies] == [503, 200]
+        assert not (await client.get("first")).state
+
+
+async def test_the_wait_at_the_gate_is_not_idle_time(clock):
+    async with (
+        topic_broker(clock, idle_timeout_ms=6000) as (node, _),
+        connected(node.node.http) as stream,
+    ):
+        make_busy(node.node.admission, 8)
+        assert (await call(stream, "events", payload="")).status == 200
+
+
+@asynccontextmanager
+async def first_publish(node):
+    """Yield a TCP connection whose publish has arrived before the node accepts it."""
+    [listener] = map(TcpListener, await trio.open_tcp_listeners(0, host="127.0.0.1"))
+    stream = await trio.open_tcp_stream(*split_address(listener.address))
+    await stream.send_all(request("events", payload="", message_id="first"))
+    async with stream, trio.open_nursery() as nursery:
+        nursery.start_soon(node.node.http.run, [listener])
+        await wait_all_tasks_blocked()
+        yield stream, nursery
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_new_connection_waits_for_its_turn_without_a_task(clock):
+    async with topic_broker(clock) as (node, _):
+        make_busy(node.node.admission, 3)
+        async with first_publish(node) as (stream, nursery):
+            [server] = nursery.child_tasks
+            assert len(server.child_nurseries[0].child_tasks) == 1
+            [reply] = await Conversation(stream).replies()
+            assert reply.status == 200
+            assert (await call(stream, "events", payload="")).status == 200
+        assert node.node.http._connections == 0
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+async def test_a_new_connection_gets_its_refusal_before_it_is_closed(clock, has_waited):
+    async with topic_broker(clock) as (node, client):
+        make_busy(node.node.admission, 3)
+        gate = node.node.admission.gate("http")
+        if not has_waited:
+            fill(gate)
+        async with first_publish(node) as (stream, _):
+            gate._shed(trio.current_time() + 2)
+            response = b"".join([bytes(part) async for part in stream])
+            assert response.startswith(b"HTTP/1.1 503 ")
+            assert node.node.http._connections == 0
+        assert not (await client.get("first")).state
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_INFO"), reason="needs Linux")
+async def test_a_new_connection_that_has_closed_meanwhile_is_not_served(clock):
+    async with topic_broker(clock) as (node, client):
+        make_busy(node.node.admission, 3)
+        async with first_publish(node) as (stream, _):
+            await stream.aclose()
+            await trio.sleep(4)
+        route = "POST", "/api/v1/topics/{topic}/events", "abandoned"
+        assert node.node.requests.metric().samples == [(route, 1)]
+        assert not (await client.get("first")).state
+
+
+async def test_a_server_that_stops_closes_the_connections_that_wait(clock):
+    async with topic_broker(clock) as (node, client):
+        make_busy(node.node.admission, 3)
+        async with first_publish(node):
+            assert node.node.http._connections == 1
+        assert node.node.http._connections == 0
+        await trio.sleep(4)
+        assert not (await client.get("first")).state
 
 
 async def test_an_http_worker_renews_and_acks_while_publishes_are_refused(clock):

@@ -19,7 +19,7 @@ CAPACITY = 32
 
 class Call(Ticket):
     def __init__(self, gate, lane, timeout_s):
-        super().__init__(COST, self)
+        super().__init__(COST)
         self.timeout_s = timeout_s
         self.is_served = gate.take(COST)
         if not (self.is_served or gate.refuses(lane)):
@@ -28,7 +28,7 @@ class Call(Ticket):
     def has_given_up(self, waited_s):
         return waited_s >= self.timeout_s
 
-    def set(self):
+    def decided(self):
         # The work itself takes a step.
         waited_s = trio.current_time() + STEP_S - self.since_s
         self.is_served = self.is_admitted and waited_s < self.timeout_s

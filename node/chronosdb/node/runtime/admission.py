@@ -32,7 +32,7 @@ ALLOWANCE: Final = 384
 #: A request costs one more unit for so many bytes.
 UNIT_BYTES: Final = 8192
 HANDSHAKE_COST: Final = 96
-_DROP_COST: Final = 4
+_DROP_COST: Final = 2
 #: The most work that waits at one gate. A handshake is costly, but takes little memory meanwhile.
 QUEUED_MAX: Final = 65_536
 _QUEUED_HANDSHAKES_MAX: Final = 4096 * HANDSHAKE_COST
@@ -59,34 +59,42 @@ _SOURCES_MAX: Final = 1024
 class Ticket(ABC):
     """A request or a connection that waits at a gate."""
 
-    __slots__ = ("cost", "is_admitted", "may_refuse", "since_s", "wake")
+    __slots__ = ("cost", "is_admitted", "may_refuse", "since_s")
 
-    def __init__(self, cost: int, wake: Signal, *, may_refuse: bool = True) -> None:
+    def __init__(self, cost: int, *, may_refuse: bool = True) -> None:
         self.cost = cost
         self.may_refuse = may_refuse
         self.since_s = 0.0
-        #: None until the gate decides. It then sets `wake`.
+        #: None until the gate decides.
         self.is_admitted: bool | None = None
-        self.wake = wake
 
     @abstractmethod
     def has_given_up(self, waited_s: float) -> bool:
         """Tell whether the caller no longer waits for a response."""
+
+    @abstractmethod
+    def decided(self) -> None:
+        """Act on `is_admitted`, without blocking."""
 
 
 @final
 class Waiter(Ticket):
     """The ticket of a task, whose caller gives up by closing its connection."""
 
-    __slots__ = ("_has_left",)
+    __slots__ = ("_has_left", "wake")
 
     def __init__(self, cost: int, has_left: Callable[[], bool], *, may_refuse: bool = True) -> None:
-        super().__init__(cost, Signal(), may_refuse=may_refuse)
+        super().__init__(cost, may_refuse=may_refuse)
+        self.wake = Signal()
         self._has_left = has_left
 
     @override
     def has_given_up(self, waited_s: float) -> bool:
         return self._has_left()
+
+    @override
+    def decided(self) -> None:
+        self.wake.set()
 
     async def wait(self) -> bool:
         """Wait for the gate's decision, and return whether the work may begin."""
@@ -108,7 +116,7 @@ class Admission:
         #: The gates with tickets, the next in turn first.
         self.turns = deque[Gate]()
         #: The cost of the work that had to wait or was refused lately, by caller and topic.
-        self.sources = Counter[tuple[str, str]]()
+        self.sources: dict[tuple[str, str], int] = {}
         self._faded_s = self._renewed_s = 0.0
 
     def gate(self, name: str, queued_max: int = QUEUED_MAX) -> Gate:
@@ -135,8 +143,9 @@ class Admission:
         """Count work that cannot begin at once."""
         if self._renewed_s >= self._faded_s + _LONG_S:
             self._fade_sources(self._renewed_s)
-        if len(self.sources) < _SOURCES_MAX or (caller, topic) in self.sources:
-            self.sources[caller, topic] += cost
+        sources = self.sources
+        if (known := sources.get(source := (caller, topic), 0)) or len(sources) < _SOURCES_MAX:
+            sources[source] = known + cost
 
     async def _renew(self) -> None:
         while self._left < ALLOWANCE // 2:
@@ -165,8 +174,8 @@ class Admission:
         """Make room for new sources, and halve the weight of the old ones for each `_LONG_S`."""
         weight = 0.5 ** ((now_s - self._faded_s) / _LONG_S)
         self._faded_s = now_s
-        kept = self.sources.most_common(_SOURCES_MAX // 2)
-        self.sources = +Counter({source: int(cost * weight) for source, cost in kept})
+        kept = Counter(self.sources).most_common(_SOURCES_MAX // 2)
+        self.sources = {source: left for source, cost in kept if (left := int(cost * weight))}
 
 
 @final
@@ -259,7 +268,7 @@ class Gate:
         if waited_s >= _LONG_S:
             self.overloaded_s = now_s
         ticket.is_admitted = not (ticket.may_refuse and self._drops(ticket, waited_s, now_s))
-        ticket.wake.set()
+        ticket.decided()
         self._admitted += ticket.is_admitted
         return ticket.cost if ticket.is_admitted else min(ticket.cost, _DROP_COST)
 
@@ -275,9 +284,11 @@ class Gate:
         return ticket
 
     def _drops(self, ticket: Ticket, waited_s: float, now_s: float) -> bool:
-        if waited_s >= _IMPATIENT_S and ticket.has_given_up(waited_s):
+        has_waited = waited_s >= _IMPATIENT_S
+        # While the gate sheds, a caller may also have waited in the kernel's queue of connections.
+        if (has_waited or self._room) and ticket.has_given_up(waited_s):
             self.abandoned += 1
-            self._gone += 1
+            self._gone += has_waited
             if self._gone >= max(_GONE_MIN, self.waiting // _GONE_SHARE):
                 self._shed(now_s)
             return True

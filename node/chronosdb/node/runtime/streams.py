@@ -28,7 +28,8 @@ _READ_BYTES = 64 * 1024
 _TCP_INFO = struct.Struct("=2xBB52xI")
 _TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
-_ACCEPT_BATCH = 64
+_ACCEPT_BATCH = 128
+_MORE_FOLLOWS: int = getattr(socket, "MSG_MORE", 0)
 #: tcpi_state of a connection that neither side has closed.
 _ESTABLISHED = b"\x01"
 _UNSENT_BYTES = 16 * 1024
@@ -141,17 +142,21 @@ class RelayStream(Stream):
 class TcpStream(Stream):
     """A connected socket; one task may send, and one receive."""
 
-    def __init__(self, connected: trio.SocketStream | socket.socket) -> None:
-        """Take ownership of a socket, or of a stream's."""
+    def __init__(self, connected: trio.SocketStream | socket.socket, host: str = "") -> None:
+        """Take ownership of a socket, or of a stream's. `host` is the other side's, if known."""
         self._socket = (
             connected if isinstance(connected, socket.socket) else _detach(connected.socket)
         )
         self._socket.setblocking(False)
+        self._host = host
         self._poller: Poller | None = None
+        #: Whether trio may be waiting for the socket. Telling it of a close is costly.
+        self._is_known_to_trio = False
 
     @property
     def raw_socket(self) -> socket.socket:
         """The socket, for passing it to another process."""
+        self._is_known_to_trio = True
         return self._socket
 
     @override
@@ -160,6 +165,15 @@ class TcpStream(Stream):
             return self._socket.send(data)
         except OSError:
             return 0
+
+    def close_with(self, data: bytes, unread_bytes: int) -> None:
+        """Close the connection, and try to send a few last bytes in the same packet."""
+        try:
+            self._socket.recv(unread_bytes)  # Unread data would reset the connection.
+            self._socket.send(data, _MORE_FOLLOWS)
+        except OSError:
+            pass  # The other side has gone.
+        self.close()
 
     def receive_now(self, size: int, *, peek: bool = False) -> bytes:
         """Return up to `size` bytes that have arrived, or b"". With `peek`, leave them to be read."""
@@ -186,13 +200,13 @@ class TcpStream(Stream):
             return True
 
     @override
-    def uses_reserved_descriptor(self) -> bool:
-        return open_files.is_reserved(self._socket.fileno())
+    def uses_reserved_descriptor(self, *, monitoring: bool = False) -> bool:
+        return open_files.is_reserved(self._socket.fileno(), monitoring=monitoring)
 
     @override
     def remote_host(self) -> str:
         try:
-            return str(self._socket.getpeername()[0])
+            return self._host or str(self._socket.getpeername()[0])
         except OSError:
             return ""
 
@@ -222,7 +236,7 @@ class TcpStream(Stream):
                 try:
                     rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
-                    await trio.lowlevel.wait_writable(self._open_fd())
+                    await trio.lowlevel.wait_writable(self._fd_for_trio())
         except OSError as error:
             raise self._broken(error) from error
         await trio.lowlevel.checkpoint()
@@ -230,7 +244,7 @@ class TcpStream(Stream):
     @override
     async def wait_send_all_might_not_block(self) -> None:
         try:
-            await trio.lowlevel.wait_writable(self._open_fd())
+            await trio.lowlevel.wait_writable(self._fd_for_trio())
         except OSError as error:
             raise self._broken(error) from error
 
@@ -238,7 +252,7 @@ class TcpStream(Stream):
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         try:
             while True:
-                await trio.lowlevel.wait_readable(self._open_fd())
+                await trio.lowlevel.wait_readable(self._fd_for_trio())
                 try:
                     return self._socket.recv(max_bytes or _READ_BYTES)
                 except BlockingIOError:
@@ -300,8 +314,13 @@ class TcpStream(Stream):
         if self._socket.fileno() != -1:
             if self._poller is not None:
                 self._poller.forget(self._socket.fileno())
-            trio.lowlevel.notify_closing(self._socket)
+            if self._is_known_to_trio:
+                trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
+
+    def _fd_for_trio(self) -> int:
+        self._is_known_to_trio = True
+        return self._open_fd()
 
     def _open_fd(self) -> int:
         """Return the socket's descriptor, or raise ClosedResourceError if the socket is closed.
@@ -347,7 +366,8 @@ class TcpListener(trio.abc.Listener[TcpStream]):
                 self._left = _ACCEPT_BATCH
             self._left -= 1
             try:
-                return TcpStream(self._socket.accept()[0])
+                connected, address = self._socket.accept()
+                return TcpStream(connected, address[0])
             except OSError as error:
                 self._left = 0
                 # Any other error means that no connection waits, or that one has already failed.

@@ -36,8 +36,8 @@ class Timeouts:
 
     def restart(self, on_timeout: Callable[[], None]) -> None:
         """Give a wait its whole time again."""
-        self._deadlines.pop(on_timeout, None)
         self.start(on_timeout)
+        self._deadlines.move_to_end(on_timeout)
 
     def stop(self, on_timeout: Callable[[], None]) -> None:
         """Forget a wait that has ended."""

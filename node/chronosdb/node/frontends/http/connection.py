@@ -26,7 +26,7 @@ from chronosdb.node.frontends.http.exchange import (
     encode_head,
     lists,
 )
-from chronosdb.node.frontends.http.pacing import Pacing
+from chronosdb.node.frontends.http.pacing import COST, Pacing, Publish, whole_publish
 from chronosdb.node.frontends.http.parsing import (
     HeadReader,
     RequestHead,
@@ -34,6 +34,7 @@ from chronosdb.node.frontends.http.parsing import (
     body_of,
     take_short_head,
 )
+from chronosdb.node.runtime.admission import Waiter
 from chronosdb.node.runtime.budget import STEP_BYTES, Budget
 from chronosdb.node.runtime.input_buffer import InputBuffer
 from chronosdb.node.runtime.reusable_scope import ReusableScope
@@ -64,6 +65,9 @@ class Connection:
         self.remote = remote
         self.input = InputBuffer(stream)
         self.scope = ReusableScope()
+        #: Whether the next request has drawn on the node's allowance.
+        self.is_admitted = False
+        self._queued: tuple[Pacing, Publish, Waiter] | None = None
 
     async def run(self) -> None:
         """Serve requests until the connection is to be closed.
@@ -111,10 +115,13 @@ class Connection:
         buffer = self.input.data
         self.port.idle.start(self.input.end)
         try:
-            if not buffer and self.port.pacing is not None:
-                self.input.intercept = self._refuse
-            if not (buffer or await self.input.fill()):
-                raise Disconnected
+            while not buffer:
+                if self.port.pacing is not None and not self.is_admitted:
+                    self.input.intercept = self._pace
+                if not await self.input.fill():
+                    raise Disconnected
+                if self._queued is not None:
+                    await self._wait_for_turn(*self._queued)
             if (head := take_short_head(buffer)) is not None:
                 return head
             reader = HeadReader()
@@ -126,19 +133,40 @@ class Connection:
             self.input.intercept = None
             self.port.idle.stop(self.input.end)
 
-    def _refuse(self, data: bytes | bytearray | memoryview) -> bool:
-        """Refuse a publish as it arrives, if the node sheds it. Waking the task would cost more."""
+    def _pace(self, data: bytes | bytearray | memoryview) -> bool:
+        """Admit, queue or refuse a request as it arrives, and return whether it was refused."""
         pacing = self.port.pacing
         assert pacing is not None
-        response = pacing.requests.is_shedding and pacing.refusal_of(
-            bytes(data), self.remote.address
-        )
-        if not response:
+        self.is_admitted = pacing.requests.take(COST)
+        if self.is_admitted or (publish := whole_publish(bytes(data))) is None or publish.is_last:
             return False
+        if pacing.refuses(publish, self.remote.address):
+            self._refuse(pacing.refusal(publish))
+            return True
+        source = self.input
+        waiter = Waiter(publish.cost, lambda: source.has_ended)
+        pacing.queue(waiter, self.remote.address)
+        self._queued = pacing, publish, waiter
+        return False
+
+    async def _wait_for_turn(self, pacing: Pacing, publish: Publish, waiter: Waiter) -> None:
+        """Return once the queued publish is admitted, or is refused and out of the buffer."""
+        self._queued = None
+        self.port.idle.stop(self.input.end)
+        self.is_admitted = await waiter.wait()
+        if self.is_admitted:
+            return
+        response = pacing.refusal(publish, has_left=self.input.has_ended)
+        if not self.input.has_ended:
+            del self.input.data[: publish.size]
+            self._refuse(response)
+        if self.input.has_ended:
+            raise Disconnected
+
+    def _refuse(self, response: bytes) -> None:
         self.port.idle.restart(self.input.end)
         if self.stream.send_now(response) < len(response):
             self.input.end()  # The client does not read its responses.
-        return True
 
     async def _linger(self) -> None:
         """Let a client that is still sending read the last response, which a reset could lose."""
@@ -158,6 +186,8 @@ class _Exchange(Exchange):
         super().__init__(method, target, headers, connection.remote, connection.port.output)
         connection.scope.reset()
         self.scope = connection.scope
+        self.is_admitted = connection.is_admitted
+        connection.is_admitted = False
         self._connection = connection
         self._body = body_of(headers)
         self.has_more_body = self._body.has_more

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from typing import Final
 
 from chronosdb.node.frontends.http.endpoint import METHODS
@@ -16,7 +16,7 @@ class RequestCounts:
     """Counts one process's requests. No label holds text that a client has chosen."""
 
     def __init__(self) -> None:
-        self._counts = Counter[tuple[str, str, int]]()
+        self._counts = defaultdict[tuple[str, str, int], int](int)
 
     def add(self, exchange: Exchange) -> None:
         """Count a request that has ended, unless another process has served it."""
@@ -24,9 +24,9 @@ class RequestCounts:
             method = exchange.method if exchange.method in METHODS else "other"
             self._counts[method, exchange.route, exchange.status // 100] += 1
 
-    def add_refusal(self, route: str) -> None:
-        """Count a publish that was refused before it became an exchange."""
-        self._counts["POST", route, 5] += 1
+    def add_unserved(self, route: str, *, is_abandoned: bool) -> None:
+        """Count a publish that was refused or abandoned before it became an exchange."""
+        self._counts["POST", route, 0 if is_abandoned else 5] += 1
 
     def metric(self) -> Metric:
         """Return the counts."""

@@ -53,6 +53,8 @@ class Exchange(ABC):
     status = 0
     #: The size of the part of the response's body that is still to be sent.
     unsent_bytes = 0
+    #: Whether the request has already drawn on the node's allowance.
+    is_admitted = False
 
     def __init__(
         self,
@@ -102,6 +104,9 @@ class Exchange(ABC):
 
     async def discard_body(self) -> None:
         """Read on for a moment, because closing a socket with unread input can lose the response."""
+        self.receive_now()
+        if not self.has_more_body:
+            return
         with trio.move_on_after(LINGER_S):
             while self.has_more_body:
                 await self.receive()

@@ -72,7 +72,7 @@ class Guard:
         exchange.default_headers = _HEADERS
         try:
             self._check(exchange)
-            if not self._take(COST):
+            if not (exchange.is_admitted or self._take(COST)):
                 await self.pacing.wait(exchange)
             await self._app(exchange)
         except HttpError as error:

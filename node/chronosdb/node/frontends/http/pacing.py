@@ -1,10 +1,18 @@
-"""Which HTTP requests wait at the gate of a busy node, and the cheapest ways to refuse them."""
+"""Which HTTP requests wait at the gate of a busy node, and the cheapest ways to refuse them.
+
+Under overload, most requests are held or refused, so that must cost far less than serving one. A
+small publish that has arrived whole therefore gets its ticket as it is read or accepted, before any
+task works on it. Other requests get theirs in `Pacing.wait`.
+"""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, NamedTuple, final
+
+from typing_extensions import override
 
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.endpoint import PREFIX
@@ -17,7 +25,7 @@ from chronosdb.node.frontends.http.exchange import (
 )
 from chronosdb.node.frontends.http.parsing import HEAD_END, SHORT_HEAD_BYTES, Unparsable, parse_head
 from chronosdb.node.frontends.http.problems import HttpError
-from chronosdb.node.runtime.admission import OVERLOADED, UNIT_BYTES, Admission, Waiter
+from chronosdb.node.runtime.admission import OVERLOADED, UNIT_BYTES, Admission, Ticket, Waiter
 from chronosdb.node.runtime.streams import TcpStream
 
 #: The routes that keep running jobs alive, and those with which an operator finds and stops a load.
@@ -28,18 +36,20 @@ _URGENT: Final = re.compile(
 _TOPIC: Final = re.compile(rf"{PREFIX}/topics/([^/]{{1,256}})(?:/(events|batch)\Z)?")
 #: What a small request takes of the node's allowance.
 COST: Final = 6
+_CONNECTION_COST: Final = 3
 #: A connection reads about this much of a body while its request waits.
 _BUFFERED_BYTES: Final = 256 * 1024
 _PEEK_BYTES: Final = 16 * 1024
 
 
-class _Publish(NamedTuple):
+class Publish(NamedTuple):
     """What the head of a publish tells."""
 
     topic: str
     route: str
     #: The size of the head and the body.
     size: int
+    cost: int
     is_last: bool
 
 
@@ -63,8 +73,7 @@ class Pacing:
         host = exchange.remote.address
         topic, publishes = found.groups() if (found := _TOPIC.match(exchange.path)) else ("", "")
         size = _BUFFERED_BYTES if b"transfer-encoding" in exchange.headers else 0
-        size = min(size or int(exchange.headers.get(b"content-length", 0)), _BUFFERED_BYTES)
-        cost = COST + 4 * size // UNIT_BYTES  # JSON costs more than a native batch.
+        cost = _cost(size or int(exchange.headers.get(b"content-length", 0)))
         gate.note_source(host, topic, cost)
         # A host's publishes have a lane of their own, so that its workers' pulls get their share.
         lane = host, bool(publishes)
@@ -76,37 +85,70 @@ class Pacing:
             exchange.route = _route(publishes)
         raise Disconnected if exchange.is_abandoned else _error()
 
-    def refusal_of(self, data: bytes, host: str) -> bytes:
-        """Return the response if `data` is one whole publish that is refused, or else b""."""
-        publish = _whole_publish(data)
-        is_refused = publish and not publish.is_last and self._refuses(publish, host)
-        return self._refusal if is_refused else b""
+    def first_publish(self, stream: TcpStream) -> Publish | None:
+        """Return the publish of a new plaintext connection, unless the connection may be served."""
+        if self.requests.take(_CONNECTION_COST):
+            return None
+        return whole_publish(stream.receive_now(_PEEK_BYTES, peek=True))
 
-    def refuses_first(self, stream: TcpStream) -> bool:
-        """Refuse the publish with which a plaintext connection begins, and tell whether to close."""
-        publish = _whole_publish(stream.receive_now(_PEEK_BYTES, peek=True))
-        if not (publish and self._refuses(publish, stream.remote_host())):
-            return False
-        stream.receive_now(publish.size)  # Unread data would reset the connection.
-        stream.send_now(self._last_refusal)
-        return True
+    def refuses(self, publish: Publish, host: str) -> bool:
+        """Decide whether to refuse a publish that found no allowance. If not, it must `queue`."""
+        self.requests.note_source(host, publish.topic, publish.cost)
+        return self.requests.refuses((host, True))
 
-    def _refuses(self, publish: _Publish, host: str) -> bool:
-        if not self.requests.refuses((host, True)):
-            return False
-        self.requests.note_source(host, publish.topic, COST)
-        self._counts.add_refusal(publish.route)
-        return True
+    def queue(self, ticket: Ticket, host: str) -> None:
+        """Queue the ticket of a publish."""
+        self.requests.add((host, True), ticket)
+
+    def refusal(self, publish: Publish, *, has_left: bool = False) -> bytes:
+        """Count a publish that is not served, and return its response."""
+        self._counts.add_unserved(publish.route, is_abandoned=has_left)
+        return self._refusal
+
+    def close(self, publish: Publish, stream: TcpStream, *, has_left: bool = False) -> None:
+        """Count and refuse the first publish of a connection, and close the connection."""
+        self._counts.add_unserved(publish.route, is_abandoned=has_left)
+        if has_left:
+            stream.close()
+        else:
+            stream.close_with(self._last_refusal, unread_bytes=publish.size)
 
 
-def _whole_publish(data: bytes) -> _Publish | None:
+@final
+class FirstPublish(Ticket):
+    """The ticket of a new connection. Its publish stays in the socket, and it has no task yet."""
+
+    __slots__ = ("_then", "has_left", "publish", "stream")
+
+    def __init__(
+        self, publish: Publish, stream: TcpStream, then: Callable[[FirstPublish], None]
+    ) -> None:
+        super().__init__(publish.cost)
+        self.publish = publish
+        self.stream = stream
+        self.has_left = False
+        self._then = then
+
+    @override
+    def has_given_up(self, waited_s: float) -> bool:
+        self.has_left = self.stream.has_remote_closed()
+        return self.has_left
+
+    @override
+    def decided(self) -> None:
+        self._then(self)
+
+
+def whole_publish(data: bytes) -> Publish | None:
+    """Describe the publish that `data` is, or return None if it is more, less or something else."""
     end = data.find(HEAD_END, 0, SHORT_HEAD_BYTES)
-    publish = None if end < 0 else _publish_of(data[: end + len(HEAD_END)])
+    publish = None if end < 0 else _publish_of(data[:end])
     return publish if publish and publish.size == len(data) else None
 
 
 @lru_cache(maxsize=512)
-def _publish_of(data: bytes) -> _Publish | None:
+def _publish_of(lines: bytes) -> Publish | None:
+    data = lines + HEAD_END
     try:
         head = parse_head(data)
     except Unparsable:
@@ -116,8 +158,14 @@ def _publish_of(data: bytes) -> _Publish | None:
     found = _TOPIC.match(head.target.partition(b"?")[0].decode("latin-1"))
     if found is None or not found[2]:
         return None
-    size = len(data) + int(head.headers.get(b"content-length", 0))
-    return _Publish(found[1], _route(found[2]), size, head.is_last())
+    body_bytes = int(head.headers.get(b"content-length", 0))
+    size = len(data) + body_bytes
+    return Publish(found[1], _route(found[2]), size, _cost(body_bytes), head.is_last())
+
+
+def _cost(body_bytes: int) -> int:
+    # JSON costs more than a native batch.
+    return COST + 4 * min(body_bytes, _BUFFERED_BYTES) // UNIT_BYTES
 
 
 def _route(last_segment: str) -> str:

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, TypeAlias
 
 import trio
 
 from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
-from chronosdb.node.frontends.http.pacing import Pacing
+from chronosdb.node.frontends.http.pacing import FirstPublish, Pacing
 from chronosdb.node.frontends.http.parsing import Unparsable
-from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.clock import Clock
@@ -28,6 +28,7 @@ _HANDSHAKE_S: Final = 5.0
 #: That time passes in steps, so that a stall of the node costs a client only one of them.
 _HANDSHAKE_STEPS: Final = 10
 _ACCEPT_PAUSE_S: Final = 0.1
+_TASK_NAME: Final = "HTTP connection"
 #: Eight times the limit on requests in progress.
 _CONNECTIONS_MAX: Final = 32_768
 _TLS_REQUIRED: Final = (
@@ -85,10 +86,16 @@ class Server:
             for listener in listeners:
                 nursery.start_soon(self._accept, listener, nursery)
 
-    async def serve(self, stream: Stream, scheme: str = "http") -> None:
-        """Serve the requests on a stream. The caller closes it."""
+    async def serve(
+        self, stream: Stream, scheme: str = "http", *, is_admitted: bool = False
+    ) -> None:
+        """Serve the requests on a stream, of which the first may have had its turn already.
+
+        The caller closes the stream.
+        """
         remote = Remote(scheme, stream.remote_host(), stream.certificate_name())
         connection = Connection(self._port, stream, remote)
+        connection.is_admitted = is_admitted
         try:
             return await connection.run()
         except Unparsable:
@@ -97,46 +104,83 @@ class Server:
         return await fallback.serve(connection)
 
     async def _accept(self, listener: trio.abc.Listener[TcpStream], nursery: trio.Nursery) -> None:
-        async with listener:
-            while True:
-                try:
-                    stream = await listener.accept()
-                except OSError as error:
-                    logger.warning("cannot accept an HTTP connection: %s", error)
-                    await trio.sleep(_ACCEPT_PAUSE_S)
-                    continue
-                if refusal := self._refusal(stream):
-                    logger.warning("an HTTP connection was refused: %s", refusal)
-                    stream.close()
-                elif self._sheds(stream):
-                    stream.close()
-                else:
-                    self._connections += 1
-                    nursery.start_soon(self._run_connection, stream, name="HTTP connection")
+        #: The connections that wait at the gate.
+        held = set[FirstPublish]()
+        decided = partial(self._end_wait, held, nursery)
+        try:
+            async with listener:
+                while True:
+                    try:
+                        stream = await listener.accept()
+                    except OSError as error:
+                        logger.warning("cannot accept an HTTP connection: %s", error)
+                        await trio.sleep(_ACCEPT_PAUSE_S)
+                        continue
+                    if ticket := self._begin(stream, nursery, decided):
+                        held.add(ticket)
+        finally:
+            while held:
+                self._close(held.pop().stream)
 
-    def _sheds(self, stream: TcpStream) -> bool:
-        if (pacing := self._pacing) is None:
-            return False
-        if self._tls:
-            return pacing.handshakes.refuses_connection(stream)
-        return pacing.requests.is_shedding and pacing.refuses_first(stream)
+    def _begin(
+        self, stream: TcpStream, nursery: trio.Nursery, decided: Callable[[FirstPublish], None]
+    ) -> FirstPublish | None:
+        """Serve or refuse a new connection, or queue it and return its ticket."""
+        pacing = self._pacing
+        host = stream.remote_host()
+        publish = pacing.first_publish(stream) if pacing and not self._tls else None
+        if pacing and publish and pacing.refuses(publish, host):
+            pacing.close(publish, stream)
+        elif pacing and self._tls and pacing.handshakes.refuses_connection(stream):
+            stream.close()
+        elif refusal := self._refusal(stream):
+            logger.warning("an HTTP connection was refused: %s", refusal)
+            stream.close()
+        else:
+            self._connections += 1
+            if pacing and publish:
+                pacing.queue(ticket := FirstPublish(publish, stream, decided), host)
+                return ticket
+            nursery.start_soon(self._run_connection, stream, name=_TASK_NAME)
+        return None
+
+    def _end_wait(
+        self, held: set[FirstPublish], nursery: trio.Nursery, ticket: FirstPublish
+    ) -> None:
+        if ticket not in held:
+            return  # The listener has closed.
+        held.remove(ticket)
+        if ticket.is_admitted:
+            serve = partial(self._run_connection, is_admitted=True)
+            nursery.start_soon(serve, ticket.stream, name=_TASK_NAME)
+        else:
+            assert self._pacing is not None
+            self._connections -= 1
+            self._pacing.close(ticket.publish, ticket.stream, has_left=ticket.has_left)
+
+    def _close(self, stream: TcpStream) -> None:
+        self._connections -= 1
+        stream.close()
 
     def _refusal(self, stream: TcpStream) -> str:
-        if open_files.is_reserved(stream.raw_socket.fileno(), monitoring=True):
+        if stream.uses_reserved_descriptor(monitoring=True):
             return "too many open files"
         return f"{self._connections} are open" if self._connections >= _CONNECTIONS_MAX else ""
 
-    async def _run_connection(self, stream: TcpStream) -> None:
+    async def _run_connection(self, stream: TcpStream, *, is_admitted: bool = False) -> None:
         try:
-            if self._hand_over is None or not await self._hand_over(stream):
-                await (self._serve_tls(stream, self._tls) if self._tls else self.serve(stream))
+            if self._hand_over is not None and await self._hand_over(stream):
+                return
+            if self._tls:
+                await self._serve_tls(stream, self._tls)
+            else:
+                await self.serve(stream, is_admitted=is_admitted)
         except* trio.BrokenResourceError:
             logger.debug("an HTTP connection broke")
         except* Exception as errors:  # noqa: BLE001 - keep serving other clients
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
         finally:
-            self._connections -= 1
-            stream.close()
+            self._close(stream)
 
     async def _serve_tls(self, transport: TcpStream, tls: Acceptor) -> None:
         if self._pacing is not None:

@@ -30,15 +30,20 @@ URGENT: Final = frozenset(
 
 @final
 class _Request(Ticket):
-    __slots__ = ("message", "nbytes", "timeout_s")
+    __slots__ = ("message", "nbytes", "timeout_s", "wake")
 
     message: NewWork
     nbytes: int
     timeout_s: float
+    wake: Signal
 
     @override
     def has_given_up(self, waited_s: float) -> bool:
         return waited_s >= self.timeout_s
+
+    @override
+    def decided(self) -> None:
+        self.wake.set()
 
 
 @final
@@ -67,7 +72,8 @@ class Backlog:
         if may_refuse and gate.refuses(self):
             self._requests.refuse(message.request)
             return
-        request = _Request(cost, self._decided, may_refuse=may_refuse)
+        request = _Request(cost, may_refuse=may_refuse)
+        request.wake = self._decided
         request.message = message
         request.nbytes = nbytes
         request.timeout_s = self._requests.timeout_s
