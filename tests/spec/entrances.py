@@ -10,7 +10,7 @@ from queue import SimpleQueue
 
 import trio
 
-from chronosdb.client import CancelPeriod, Conflict, InvalidArgument
+from chronosdb.client import CancelPeriod, Conflict, InvalidArgument, Overloaded
 from chronosdb.client.sync import SyncClient
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
@@ -67,6 +67,14 @@ class Native:
         except InvalidArgument:
             return "invalid"
         return f"duplicate {done.state}" if done.duplicate else "stored"
+
+    async def publish_refused(self):
+        """Publish an event that the model never gets, and return the error's code."""
+        try:
+            await self._call("publish", b"refused")
+        except Overloaded as error:
+            return error.code
+        return "stored"
 
     async def cancel(self, message_id, key, reach):
         return (await self._call("cancel", message_id, key=key, **_flags(reach))).outcome
@@ -200,6 +208,10 @@ class Http:
         if status >= 400:
             return "conflict" if status == 409 else "invalid"
         return f"duplicate {done['state']}" if done["duplicate"] else "stored"
+
+    async def publish_refused(self):
+        _, done = await self.send("POST", "/events", body={"payload": "refused"}, may_fail={503})
+        return done.get("code", "stored")
 
     async def _change(self, method, message_id, query, body=None):
         path = f"/events/{message_id}"

@@ -133,6 +133,8 @@ class Generator:
         theme = STOPPING if is_stopping else themes[seed % len(themes)]
         self._theme = theme = AGING if seed >= AGING_SEEDS else theme
         self._stops = Random(f"stops {seed}")
+        self._overloads = Random(f"overloads {seed}")
+        self._overload_share = 0.02 * (seed > TABLE_SEEDS)
         self._stop_share = 0.5 * (seed > TABLE_SEEDS)
         cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))
         settings = Settings(random.choice((1, 1, 2, 3)), random.choice((1, 2, 12)), cleanup)
@@ -198,16 +200,22 @@ class Generator:
                 else name,
                 arguments,
             )
-            if self._has_schedules and self._aside.random() < 0.25:
-                yield "schedule", self._schedule()
-            if self._pauses.random() < self._pause_share:
-                yield "pause_priority", self._pause_priority()
-            if self._aside.random() < 0.03:
-                yield "step_clock", self._step_clock()
-            if rules.held and self._outages.random() < self._outage_share:
-                yield "restart_proxy", {"seconds": self._outages.choice((0, 1, 4))}
-            if self._splits.random() < self._split_share:
-                yield "split", self._split()
+            yield from self._asides(rules)
+
+    def _asides(self, rules):
+        """Yield the steps that have generators of their own, and so leave a seed's others alone."""
+        if self._has_schedules and self._aside.random() < 0.25:
+            yield "schedule", self._schedule()
+        if self._pauses.random() < self._pause_share:
+            yield "pause_priority", self._pause_priority()
+        if self._aside.random() < 0.03:
+            yield "step_clock", self._step_clock()
+        if rules.held and self._outages.random() < self._outage_share:
+            yield "restart_proxy", {"seconds": self._outages.choice((0, 1, 4))}
+        if self._overloads.random() < self._overload_share:
+            yield "overload", {"via": self._overloads.choice(_CALLS)}
+        if self._splits.random() < self._split_share:
+            yield "split", self._split()
 
     def _applies(self, name):
         model = self._model

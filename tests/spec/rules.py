@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import trio
 
@@ -20,6 +20,7 @@ from tests.spec.model import SLOW_RATE, Content, Effect, Model
 from tests.spec.priorities import TOPICS, Priorities
 from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
+from tests.support.busy import overloaded
 from tests.support.webhooks import URL
 
 #: The events of a flood, and the Python calls that passing over one of them may cost.
@@ -673,6 +674,18 @@ class Rules:
         await self.world.proxy.restart(seconds)
         await trio.sleep(3)  # The client waits between its attempts to connect.
         await self._resume_all()
+
+    async def overload(self, via):
+        """An overloaded node refuses a publish, and stores nothing. Running events go on (I42)."""
+        await trio.sleep(0.3)
+        await self.world.db.count_pending(TOPIC)  # A new connection would get no turn either.
+        with ExitStack() as stack:
+            for machine in self.world.machines:
+                if machine.running:
+                    stack.enter_context(overloaded(machine.node.admission))
+            refusal = await self._via(via).publish_refused()
+        expect("publish to an overloaded node", refusal, "overloaded")
+        await trio.sleep(0.3)
 
     async def restart(self, how, partition, resume=False):
         """Restart a leader. With `resume`, the consumers stay, and keep what they are running."""

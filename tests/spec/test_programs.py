@@ -299,6 +299,11 @@ def test_expired_events_take_no_room_in_the_line_of_a_limited_key():
     run(Program(Settings(), [group("fair", "http"), limit, step("flood", group="g")], small=True))
 
 
+@pytest.mark.parametrize("via", ["native", "http"])
+def test_a_publish_that_is_refused_under_overload_changes_nothing(via):
+    check(publish(1), group(), RECEIVE, step("overload", via=via), RECEIVE, AUDIT)
+
+
 def test_a_running_event_outlasts_the_restart_of_a_proxy():
     check(publish(1), group(), RECEIVE, step("restart_proxy", seconds=4), RECEIVE, AUDIT)
 
