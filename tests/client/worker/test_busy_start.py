@@ -35,6 +35,15 @@ async def test_the_wait_has_a_limit(error, seconds):
         assert trio.current_time() == pytest.approx(seconds, rel=0.04)
 
 
+@pytest.mark.parametrize(("busy_wait", "seconds"), [(0, 10), ("25s", 30)])
+async def test_the_caller_can_shorten_the_wait(busy_wait, seconds):
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[BUSY] * 1000)
+        with pytest.raises(Overloaded):
+            await worker_of(handle).run(db, signals=False, busy_wait=busy_wait)
+        assert trio.current_time() == pytest.approx(seconds, abs=3)
+
+
 async def test_a_stop_ends_the_wait():
     worker = worker_of(handle)
     async with node_and_client("t") as (node, db):

@@ -12,11 +12,12 @@ BUSY_WAIT_S: Final = 300.0
 
 
 class StartupRetry:
-    """The five minutes for which a starting worker waits for a busy node, by the clock `now_s`."""
+    """The time for which a starting worker waits for a busy node, by the clock `now_s`."""
 
-    def __init__(self, now_s: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], wait_s: float | None = None) -> None:
+        """The wait lasts `wait_s` seconds, or five minutes by default."""
         self._now_s = now_s
-        self._ends_s = now_s() + BUSY_WAIT_S
+        self._ends_s = now_s() + (BUSY_WAIT_S if wait_s is None else wait_s)
 
     def should_retry(self, error: Exception) -> bool:
         """Tell whether an error comes from a busy node, and there is time left to try again."""

@@ -127,13 +127,13 @@ class Supervisor:
         unreachable = self._db._cluster.unreachable(self._topics)  # noqa: SLF001 - not public
         return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s, unreachable)
 
-    async def run(self, handlers: Sequence[Handler]) -> None:
+    async def run(self, handlers: Sequence[Handler], busy_wait_s: float | None = None) -> None:
         """Run the handlers until drained; raise the error of a subscription that failed."""
         self._topics = [handler.topic for handler in handlers]
         with self._outer_scope:
             if self._on_asyncio and not await internals.are_usable():
                 self._scope_type = PlainScope
-            await self._run_with_startup_retry(handlers)
+            await self._run_with_startup_retry(handlers, StartupRetry(self._now, busy_wait_s))
         if self._outer_scope.cancelled_caught:
             log.warning("no node answered in the grace period: events may be delivered again")
         if self._error is not None:
@@ -145,9 +145,10 @@ class Supervisor:
             )
         log.info("stopped")
 
-    async def _run_with_startup_retry(self, handlers: Sequence[Handler]) -> None:
+    async def _run_with_startup_retry(
+        self, handlers: Sequence[Handler], startup: StartupRetry
+    ) -> None:
         """Start again while a node is too busy. Leaving the other groups frees their events."""
-        startup = StartupRetry(self._now)
         retry = self._db._cluster.retry  # noqa: SLF001 - not public
         for delay_s in retry.delays_s():
             try:

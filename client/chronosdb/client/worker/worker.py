@@ -216,13 +216,15 @@ class Worker:
         signals: bool = True,
         max_events: int | None = None,
         on_call: Callable[[CallReport], None] | None = None,
+        busy_wait: Duration | None = None,
     ) -> None:
         """Handle events until `stop` is called or SIGTERM arrives, then drain and return.
 
         SIGTERM is left alone if `signals` is false or the application has a handler for it.
         Cancellation releases unfinished events without counting a failure. The worker also stops
         after `max_events` calls. `on_call` receives a report of each call, on the event loop and
-        with the call's context variables. Joining waits up to five minutes for a busy node.
+        with the call's context variables. Joining waits for a busy node for `busy_wait`, or five
+        minutes by default.
 
         Raises:
             ChronosError: a group could not be joined, or a subscription failed permanently.
@@ -230,26 +232,30 @@ class Worker:
         """
         if max_events is not None:
             check_count("max_events", max_events, 1, sys.maxsize)
+        wait_s = None if busy_wait is None else _seconds("busy_wait", busy_wait)
         with (
             self._supervised(db, max_events, on_call) as supervisor,
             on_signals(TERMINATION, supervisor.stop) if signals else nullcontext(),
         ):
             async with self._lifespan(db):
-                await supervisor.run(list(self._handlers.values()))
+                await supervisor.run(list(self._handlers.values()), wait_s)
 
     @asynccontextmanager
-    async def running(self, db: Client) -> AsyncIterator[None]:
+    async def running(
+        self, db: Client, *, busy_wait: Duration | None = None
+    ) -> AsyncIterator[None]:
         """Handle events in the background during an `async with` block, and drain at its end.
 
         The block starts once all groups are joined. The errors of `run` are raised on entry or
-        exit. No signal handler is installed.
+        exit. No signal handler is installed. `busy_wait` is as for `run`.
         """
+        wait_s = None if busy_wait is None else _seconds("busy_wait", busy_wait)
         errors: list[Exception] = []
         finished = anyio.Event()
 
         async def run() -> None:
             try:
-                await supervisor.run(list(self._handlers.values()))
+                await supervisor.run(list(self._handlers.values()), wait_s)
             except Exception as error:  # noqa: BLE001 - raised in the block's task
                 errors.append(error)
             supervisor.ready.set()

@@ -79,7 +79,7 @@ class WorkerProcess:
     def run(self) -> None:
         """Handle events until stopped. Raises ChronosError or Failure."""
         deadline_s = time.monotonic() + self._options.wait_s
-        startup = StartupRetry(time.monotonic)
+        startup = StartupRetry(time.monotonic, self._options.wait_s or None)
         reported = ""
         with on_signals(STOP_SIGNALS, self.on_signal, replace=True):
             while not self._urgency:
@@ -102,7 +102,13 @@ class WorkerProcess:
             async with background_tasks() as tasks:
                 tasks.start_soon(self._watch)
                 await self._worker.run(
-                    db, signals=False, max_events=self._options.max_events, on_call=self.on_call
+                    db,
+                    signals=False,
+                    max_events=self._options.max_events,
+                    on_call=self.on_call,
+                    busy_wait=0
+                    if self._options.wait_s
+                    else None,  # With --wait, `run` tries again.
                 )
         except ChronosError:
             raise

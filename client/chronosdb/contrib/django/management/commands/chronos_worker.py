@@ -177,7 +177,7 @@ class Command(BaseCommand):
                 schedules.running(),
                 relay if relays else nullcontext(),
             ):
-                anyio.run(_run, worker, backend)
+                anyio.run(_run, worker, backend, options.get("wait") or None)
         except (CannotListen, ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error
 
@@ -229,7 +229,7 @@ def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
         raise CommandError(f"--wait must be from 0 to {_WAIT_MAX_S} seconds, not {wait_s:g}")
     now_ms = Seams().now_ms
     deadline_ms = now_ms() + wait_s * 1000
-    startup = StartupRetry(lambda: now_ms() / 1000)
+    startup = StartupRetry(lambda: now_ms() / 1000, wait_s or None)
     reported = None
     with on_signals(_STOP_SIGNALS, sys.exit, replace=True) if wait_s else nullcontext():
         while True:
@@ -245,7 +245,7 @@ def _patiently(prepare: Callable[[], T], wait_s: float) -> T:
             wait([Future[None]()], _RETRY_S)
 
 
-async def _run(worker: Worker, backend: ChronosBackend) -> None:
+async def _run(worker: Worker, backend: ChronosBackend, wait_s: float | None) -> None:
     """Connect and run a worker.
 
     The setup has already reached a node, so a failure to connect now is an outage, and is retried.
@@ -265,7 +265,7 @@ async def _run(worker: Worker, backend: ChronosBackend) -> None:
                     raise
                 _log.warning("waiting for a node: %r", error)
                 await anyio.sleep(1)
-        await worker.run(db, signals=False)
+        await worker.run(db, signals=False, busy_wait=wait_s)
 
 
 def _backend(alias: str) -> ChronosBackend:
