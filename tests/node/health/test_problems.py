@@ -113,6 +113,17 @@ async def test_a_single_replica_until_more_are_added(clock):
 
 
 @pytest.mark.long
+async def test_two_replicas_on_three_machines_are_a_notice_until_a_third_is_added(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic(partitions=1, replication=2)
+        status = await until_healthy(db, 3)
+        assert status.problems == []
+        assert ("two_replicas", "t") in [(one.kind, one.topic) for one in status.notices]
+        await db.cluster.set_replication("t", 3)
+        assert "two_replicas" not in [one.kind for one in (await until_healthy(db, 3)).notices]
+
+
+@pytest.mark.long
 async def test_a_drained_node_without_a_vote_may_be_off(clock):
     async with cluster(clock) as nodes, nodes.library() as db:
         await db.cluster.add("n4", "n4:9001")

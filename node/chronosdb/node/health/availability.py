@@ -127,6 +127,18 @@ def _topic_problem(topic: str, kind: ProblemKind, partitions: Sequence[int]) -> 
     )
 
 
+def two_replica_notices(view: ClusterView, machines: int) -> Iterator[m.Problem]:
+    """Give a notice for each topic that has two replicas, although there are machines for three."""
+    for topic in view.topics.values() if machines > 2 else ():
+        if topic.settings.get("replication") == 2:
+            message = (
+                f"topic {topic.name} has two replicas, so while one is down, it stops or"
+                " acknowledges events on one disk; add a third with"
+                f" `chronos cluster set-replication {topic.name} 3`"
+            )
+            yield m.Problem("two_replicas", NOTICE, "", topic.name, message)
+
+
 def metadata_problems(
     voters: Sequence[str], leader: str, answering: Collection[str]
 ) -> Iterator[m.Problem]:

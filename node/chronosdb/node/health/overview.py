@@ -18,6 +18,7 @@ from chronosdb.node.health.availability import (
     single_points_of_failure,
     slow_notices,
     survey_partitions,
+    two_replica_notices,
 )
 from chronosdb.node.health.hot_partition import if_useful
 from chronosdb.node.health.report import (
@@ -169,7 +170,8 @@ class Overview:
 
     async def _cluster(self, view: ClusterView, reports: _Reports) -> m.ClusterState:
         members = {name: info for name, info in sorted(view.nodes.items()) if not info.has_left}
-        expect_replicas = count_machines(sites_of(members.values())) > 1 and not self._one_machine
+        machines = count_machines(sites_of(members.values()))
+        expect_replicas = machines > 1 and not self._one_machine
         # A node that the controller hears from is serving, even if this node cannot reach it.
         heard = {name for name, one in reports.heard.items() if one.silent_ms < _HEARD_MS}
         heard |= reports.slow
@@ -193,6 +195,7 @@ class Overview:
         reported += bounded(slow_notices(reports.slow))
         if not self._one_machine:
             reported += bounded(shared_addresses(nodes))
+            reported += bounded(two_replica_notices(view, machines))
             running = {*reports.readings, *heard}
             found = single_points_of_failure(view, running, is_problem=self._requires_redundancy)
             reported += bounded(found)
