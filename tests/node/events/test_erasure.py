@@ -22,6 +22,8 @@ from chronosdb.node.events import erasure
 from chronosdb.node.events.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
 from chronosdb.node.partition.stored import records
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.fanout_messages import ReportRemoval
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import source
@@ -336,6 +338,26 @@ async def test_an_erasure_waits_for_a_node_whose_replica_has_moved_away(
         await db.erase("t", key="gone")
         await finished(db)
         assert not holders(*nodes.running)
+
+
+@pytest.mark.long
+async def test_an_erasure_is_not_done_while_a_live_node_fails_to_report(
+    autojump_clock, monkeypatch
+):
+    request = Fanout.request
+
+    async def failing(fanout, node, message, *arguments, **options):
+        if node == other and isinstance(message, ReportRemoval):
+            raise Overloaded("busy")
+        return await request(fanout, node, message, *arguments, **options)
+
+    async with cluster(autojump_clock, erasure_delay_ms=0) as nodes, nodes.library() as db:
+        await fill(db, replication=2)
+        [other] = set(nodes.nodes).difference((await nodes.wait_for_leaders()).replicas[0])
+        await db.erase("t", key="gone")
+        await finished(db)
+        monkeypatch.setattr(Fanout, "request", failing)
+        assert other in {one.node for one in (await db.erasure_status("t")).replicas}
 
 
 @pytest.mark.long

@@ -133,9 +133,11 @@ class Eraser:
                     by_node.setdefault(node, set()).add((name, index))
 
         async def ask(node: str) -> None:
-            lsns: list[int | None] = [None] * len(asked)
-            with suppress(ChronosError):
+            try:
                 lsns = (await self._fanout.request(node, f.ReportRemoval(asked), f.Removal)).lsns
+            except ChronosError:  # It may still have the files of any of them.
+                waiting.extend(m.WaitingReplica(*address, node, is_open=False) for address in asked)
+                return
             for address, lsn in zip(asked, lsns, strict=False):
                 has_files = lsn is not None or address in by_node[node]
                 if has_files and (lsn or 0) < located[address].end_lsn:
