@@ -3,16 +3,18 @@
 import json
 import re
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from chronosdb.node.broker.router import CLIENT, Router
 from chronosdb.node.frontends.http import pacing
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.admission import Admission
+from chronosdb.node.runtime.admission import Admission, Waiter
 from chronosdb.node.runtime.streams import TcpListener, TcpStream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded, Timeout
@@ -255,3 +257,47 @@ async def test_the_notice_names_topics_and_callers_to_those_who_may_see_all(cloc
         [notice] = (await viewer.cluster.status()).notices
     assert notice.kind == "node_overloaded"
     assert bool(re.search(r"topics: .t. \(100%\); busiest callers: ", notice.message)) == is_named
+
+
+@asynccontextmanager
+async def forwarding_flood(answer_s):
+    """Forward 500 requests a second to a peer. Yield their gate, and those that it has admitted."""
+
+    async def answer(*_, **__):
+        await trio.sleep(answer_s)
+
+    gate = Admission().gate("http")
+    router = Router(None, None, SimpleNamespace(serve=lambda *_: None, request=answer), gate)
+    admitted = set()
+
+    async def forward():
+        if not gate.take(pacing.COST):
+            gate.add("flood", waiter := Waiter(pacing.COST, bool))
+            await waiter.wait()
+        admitted.add(task := trio.lowlevel.current_task())
+        with suppress(Timeout):
+            await router.request("peer", None, m.Published, CLIENT)
+        admitted.remove(task)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(150):
+            for _ in range(10):
+                nursery.start_soon(forward)
+            await trio.sleep(0.02)
+        yield gate, admitted
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("autojump_clock")
+async def test_requests_for_a_slow_peer_wait_at_the_gate():
+    async with forwarding_flood(answer_s=0.5) as (gate, admitted):
+        assert len(admitted) < 400
+        assert gate.waiting > 700
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("autojump_clock")
+async def test_requests_for_a_silent_peer_hold_up_no_others():
+    async with forwarding_flood(answer_s=3600) as (gate, _):
+        assert not gate.waiting

@@ -111,6 +111,20 @@ async def test_a_flood_at_one_gate_does_not_hold_up_another(admission, gate):
     assert call.is_served
 
 
+@pytest.mark.parametrize("ends_s", [0, 3])
+async def test_a_held_gate_admits_nothing_until_the_hold_ends(admission, gate, ends_s):
+    calls = await offer(gate, 2, 1)
+    gate.hold(60)
+    before = served(calls)
+    other = await offer(admission.gate("other"), 0.5, 1)
+    calls += await offer(gate, 0.5, 1)
+    assert served(calls) == before
+    assert served(other) == len(other)
+    gate.hold(ends_s)
+    await trio.sleep(ends_s + 3)
+    assert served(calls) == len(calls)
+
+
 @pytest.mark.parametrize("lanes", [1, 10**6])
 async def test_the_queue_has_a_limit(gate, lanes):
     await offer(gate, 500, STEP_S, lanes=lanes)

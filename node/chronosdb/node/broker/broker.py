@@ -92,7 +92,7 @@ class Broker:
         self._nursery: trio.Nursery | None = None
         #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
-        self.router = Router(self, metadata, fanout)
+        self.router = Router(self, metadata, fanout, opener.admission.gate("http"))
         self.dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = EffectRelay(self, self.router)
         self.effect_gate = EffectGate(metadata)

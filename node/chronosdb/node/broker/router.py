@@ -19,6 +19,7 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
+from chronosdb.node.runtime.admission import Gate
 from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
@@ -61,6 +62,11 @@ QUOTA: Final = Traffic(32, per_node=True, timeout_ms=1000, times_queue=True)
 RELAY: Final = Traffic(64, per_node=True)
 #: Waits for the jobs that were running at a split.
 LOANS: Final = Traffic(32, per_node=True)
+
+#: While more requests of clients wait to be forwarded, new ones stay at their gate, which can shed
+#: them. That lasts only while answers arrive within `_PROGRESS_S`, so a silent peer stops nothing.
+_QUEUE_MAX: Final = 64
+_PROGRESS_S: Final = 1.0
 
 #: The only requests for a partition that a node below feature level 1 accepts from its peers.
 _BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
@@ -111,7 +117,9 @@ class Router:
     A forwarded request must fit into one peer frame (8 MiB).
     """
 
-    def __init__(self, topics: Topics, metadata: Metadata, fanout: Fanout) -> None:
+    def __init__(self, topics: Topics, metadata: Metadata, fanout: Fanout, gate: Gate) -> None:
+        """`gate` is that of the entrance whose clients' requests are forwarded."""
+        self._gate = gate
         self._topics = topics
         self._metadata = metadata
         self._fanout = fanout
@@ -196,9 +204,15 @@ class Router:
                 return await send(node, message, response)
             finally:
                 limiter.release()
+        if traffic is CLIENT and limiter.statistics().tasks_waiting == _QUEUE_MAX:
+            self._gate.hold(_PROGRESS_S)
         with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
             async with limiter:
-                return await send(node, message, response)
+                result = await send(node, message, response)
+                if traffic is CLIENT:
+                    is_long = limiter.statistics().tasks_waiting > _QUEUE_MAX
+                    self._gate.hold(_PROGRESS_S if is_long else 0)
+                return result
         raise timeout_error()
 
     def leader(self, topic: str, index: int) -> str:

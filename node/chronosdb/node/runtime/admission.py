@@ -110,7 +110,7 @@ class Admission:
         #: Tells whether the commit loop has callbacks that are ready to run.
         self.has_ready_work: Callable[[], bool] = lambda: False
         self.gates: dict[str, Gate] = {}
-        #: Invariant: no ticket waits while this is positive.
+        #: Invariant: no gate is in `turns` while this is positive.
         self._left = ALLOWANCE
         self._is_renewing = False
         #: The gates with tickets, the next in turn first.
@@ -138,6 +138,11 @@ class Admission:
             self._is_renewing = True
             trio.lowlevel.spawn_system_task(self._renew)
         return True
+
+    def resume(self, gate: Gate) -> None:
+        """Let the tickets of a gate that was held take turns again."""
+        self.turns.append(gate)
+        self.take(self._left)
 
     def note_source(self, caller: str, topic: str, cost: int) -> None:
         """Count work that cannot begin at once."""
@@ -185,9 +190,12 @@ class Gate:
     def __init__(self, admission: Admission, queued_max: int) -> None:
         self._queued_max = queued_max
         self._admission = admission
-        self.take = admission.take
+        #: Draws on the allowance, unless the gate is held.
+        self.take: Callable[[int], bool] = admission.take
+        #: Ends when the gate's hold does.
+        self._hold: trio.CancelScope | None = None
         self.note_source = admission.note_source
-        #: Invariant: no lane is empty, and the gate is in `Admission.turns` if it has a lane.
+        #: Invariant: no lane is empty, and a gate with a lane is in `Admission.turns` or held.
         self._lanes = OrderedDict[Hashable, deque[Ticket]]()
         self.waiting = 0
         self._queued_cost = 0
@@ -223,7 +231,8 @@ class Gate:
         """Queue work for which `take` has just returned False."""
         ticket.since_s = now_s = trio.current_time()
         if not self._lanes:
-            self._admission.turns.append(self)
+            if self._hold is None:
+                self._admission.turns.append(self)
             self._review(now_s)
         if lane not in self._lanes:
             self._lanes[lane] = deque()
@@ -239,8 +248,27 @@ class Gate:
             self.abandoned += len(tickets)
             self.waiting -= len(tickets)
             self._queued_cost -= sum(ticket.cost for ticket in tickets)
-            if not self._lanes:
+            if not self._lanes and self._hold is None:
                 self._admission.turns.remove(self)
+
+    def hold(self, seconds: float) -> None:
+        """Admit nothing for this long from now, because earlier work waits for other nodes."""
+        if self._hold is not None:
+            self._hold.deadline = trio.current_time() + seconds
+        elif seconds:
+            self.take = lambda _cost: False
+            if self._lanes:
+                self._admission.turns.remove(self)
+            self._hold = trio.move_on_at(trio.current_time() + seconds)
+            trio.lowlevel.spawn_system_task(self._end_hold, self._hold)
+
+    async def _end_hold(self, hold: trio.CancelScope) -> None:
+        with hold:
+            await trio.sleep_forever()
+        self._hold = None
+        self.take = self._admission.take
+        if self._lanes:
+            self._admission.resume(self)
 
     def refuses_connection(self, stream: Stream) -> bool:
         """Decide whether to close a new connection before its handshake."""

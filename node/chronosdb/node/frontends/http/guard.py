@@ -58,7 +58,6 @@ class Guard:
         admission: Admission,
     ) -> None:
         self.pacing = Pacing(admission, counts, _HEADERS)
-        self._take = admission.take
         self._counts = counts
         self._is_certified = is_certified
         self._app = app
@@ -72,7 +71,7 @@ class Guard:
         exchange.default_headers = _HEADERS
         try:
             self._check(exchange)
-            if not (exchange.is_admitted or self._take(COST)):
+            if not (exchange.is_admitted or self.pacing.requests.take(COST)):
                 await self.pacing.wait(exchange)
             await self._app(exchange)
         except HttpError as error:
