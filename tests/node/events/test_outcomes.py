@@ -32,6 +32,7 @@ from tests.support.secured import secured_broker, token_of
 from tests.support.webhooks import URL, hooked
 
 GROUP = "/topics/t/groups/g"
+STAYS = next(key for key in KEYS if home(key, 4) == 0)
 MOVES = next(key for key in KEYS if home(key, 4) == 3)
 
 
@@ -444,6 +445,17 @@ async def test_outcomes_follow_their_events_through_a_split(db):
     assert [[one.ended_as for one in now.attempts] for now in found] == [
         [name] for name in ("failed", "succeeded", "failed", "nacked")
     ]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", [STAYS, MOVES])
+async def test_an_http_clients_attempt_outlasts_a_split(node, db, key):
+    await keep_history(db)
+    await queue_up(db, "a", key)
+    pulled = await Api(node).call("POST", f"{GROUP}/pull", wait=1)
+    await db.split_topic("t", 4)
+    await Api(node).call("POST", f"{GROUP}/ack", 204, receipts=[pulled["events"][0]["receipt"]])
+    assert endings(await told(db)) == [(1, "succeeded")]
 
 
 @pytest.mark.long

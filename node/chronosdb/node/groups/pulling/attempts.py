@@ -8,12 +8,13 @@ from chronosdb.node.partition.delivering.group import FORMER_HOLDER, Group
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
+from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import WorkerInfo
 
 
 def ack_attempts(
-    group: Group, member: Member, attempts: Iterable[tuple[int, int]], worker: WorkerInfo | None
+    group: Group, member: Member, attempts: Iterable[tuple[int, int]], worker: WorkerInfo
 ) -> list[Future[ChronosError | None]]:
     """Ack deliveries, given as (position, attempt), and return a future for each write.
 
@@ -41,14 +42,12 @@ def ack_attempts(
     return writes
 
 
-def _add_late(group: Group, attempts: Iterable[tuple[int, int]], worker: WorkerInfo | None) -> None:
+def _add_late(group: Group, attempts: Iterable[tuple[int, int]], worker: WorkerInfo) -> None:
     """Add the acked attempts to the history whose leases began before a failover or a split."""
+    moved = group.borrowed.positions if group.borrowed else NO_RUNS
     for position, attempt in attempts:
-        if position in group.queue.withheld:
+        if position in group.queue.withheld or position in moved:
             group.attempts.succeeded(worker, position, attempt)
-        for piece in group.leases.leases(position, position + 1):
-            if piece[2].attempt == attempt:
-                group.attempts.ended(worker, piece, "succeeded")
 
 
 def _runs(positions: set[int]) -> list[tuple[int, int]]:

@@ -188,7 +188,8 @@ class PullMember:
             attempts = [(lease.position, lease.attempt) for lease in current]
             group = leader.deliveries.group(self._group)
             lost += self._given_to_others(group, current, request.worker)
-            replies = ack_attempts(group, self.subscription, attempts, request.worker)
+            worker = request.worker or self.subscription.worker
+            replies = ack_attempts(group, self.subscription, attempts, worker)
         elif request.verdict == "extend":  # This writes nothing, so there is no reply to wait for.
             extended = self._extend_held(leader, request, current)
             for lease in current:

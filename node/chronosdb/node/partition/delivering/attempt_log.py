@@ -83,7 +83,7 @@ class AttemptLog:
         """Add the attempts of a lease that has just ended."""
         self._add(worker, self._of_lease(piece, ending))
 
-    def succeeded(self, worker: WorkerInfo | None, position: int, attempt: int) -> None:
+    def succeeded(self, worker: WorkerInfo, position: int, attempt: int) -> None:
         """Add an acked attempt whose lease and times are unknown."""
         self._add(worker, [(position, attempt, 0, NO_DURATION, _SUCCEEDED, False)])
 
