@@ -126,14 +126,15 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             "payload": records.encode(result),
             "message_id": result.id,
             "at": due,
+            "meta": {"task": task.module_path},
         }
         if key_of := self.config.key_function():
             key = key_of(task, args, kwargs)
             event["key"] = None if key is None else str(key) or None
         announce = partial(framework.signals.task_enqueued.send, type(self), task_result=result)
         if self.config.outbox:
-            meta = self.topics.creation_header(task.queue_name)
-            outbox.publish(connections[self.config.database], topic, meta=meta, **event)
+            event["meta"] |= self.topics.creation_header(task.queue_name)
+            outbox.publish(connections[self.config.database], topic, **event)
             self._after_commit(announce)
         elif self.config.on_commit:
             self._after_commit(partial(self.topics.publish, topic, **event))

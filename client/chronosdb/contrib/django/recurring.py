@@ -103,6 +103,6 @@ def _arguments(backend: Backend, name: object, entry: object) -> dict[str, Any]:
     return {
         "topic": backend.topics.of(task.queue_name, task.priority),
         "payload": payload,
-        "meta": {DECLARED_BY: backend.config.prefix},
+        "meta": {DECLARED_BY: backend.config.prefix, "task": task.module_path},
         **timing,
     }
