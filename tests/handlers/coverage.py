@@ -58,7 +58,7 @@ EXEMPT = {
     ),
     **_named(
         "publisher get get_many get_event get_event_by_query tail group_events list_group_events"
-        " reschedule_events dlq.inspect list_causes schedules.get get_schedule webhooks.get"
+        " reschedule_events dlq.inspect list_causes list_tasks schedules.get get_schedule webhooks.get"
         " get_webhook",
         "It makes the same requests as a call that has a step.",
     ),

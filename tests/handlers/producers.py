@@ -52,6 +52,7 @@ class Producers:
             "payload": self._world.program.payload_of(job),
             "message_id": job.name,
             "key": job.key,
+            "meta": {"task": job.key},
         }
         if job.after_s:
             row["at"] = self._world.stage.ms_at(publish.called_s + job.after_s)
@@ -104,4 +105,5 @@ class Producers:
 
 def _record(row):
     headers = {"event_id": row["message_id"]} | ({"schedule_ts": row["at"]} if "at" in row else {})
-    return record(row["payload"].encode(), key=row["key"].encode(), **headers)
+    task = [("task", row["key"].encode())]
+    return record(row["payload"].encode(), key=row["key"].encode(), headers=task, **headers)

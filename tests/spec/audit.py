@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import trio
 
-from tests.spec.model import UNFINISHED
+from tests.spec.model import TASKS, UNFINISHED
 from tests.spec.world import TOPIC, to_hours, to_ms
 from tests.support.kafka import records_in
 
@@ -46,6 +48,7 @@ async def everything(world, model):
     await eventually(letters, world, model)
     for group in model.groups.values():
         await eventually(progress, world, model, group)
+    await eventually(jobs, world, model)
     for message_id, key in dict.fromkeys((one.content.id, one.key) for one in model.events):
         if message_id is not None:
             await story(world, model, message_id, key)
@@ -64,6 +67,9 @@ async def stored(world, model):
         for one in model.pending()
     ]
     expect("pending", found, wanted)
+    found = [(one.partition, one.offset) async for one in world.db.pending(TOPIC, task=TASKS[1])]
+    wanted = [(one.partition, one.offset) for one in model.pending(task=TASKS[1])]
+    expect("pending by name", found, wanted)
     replayed = {
         (one.partition, one.offset): (one.state, one.payload, one.meta.get("h"))
         async for one in world.db.replay(TOPIC)
@@ -139,6 +145,39 @@ async def letters(world, model):
         for one in model.listed_letters()
     ]
     expect("dead letters", sorted(found), sorted(wanted))
+    found = [one.payload async for one in world.db.dlq.list(TOPIC, task=TASKS[0])]
+    wanted = [one.content.payload for one in model.listed_letters() if one.content.task == TASKS[0]]
+    expect("dead letters by name", sorted(found), sorted(wanted))
+
+
+async def jobs(world, model):
+    """Check the name and the outcome of each fired event, and that the table by name counts them."""
+    api = world.api()
+    table = await api.get(f"/topics/{TOPIC}/tasks", since=0)
+    listed = await api.pages(f"/topics/{TOPIC}/replay", by="fired", outcomes=True)
+    events = {(one.partition, one.offset): one for one in model.events}
+    for found in listed:
+        event = events[found["partition"], found["offset"]]
+        expect("job's name", found.get("task"), event.content.task)
+        endings = [_ending(model, group, event) for group in model.groups.values()]
+        expect("job's failure", found["outcome"] == "failed", "failed" in endings)
+        if found["outcome"] == "succeeded":
+            expect("job's success", [one for one in endings if one in {*UNFINISHED, "retried"}], [])
+    counted = {
+        (row["task"], outcome): count
+        for row in table["tasks"]
+        for outcome, count in row["outcomes"].items()
+    }
+    if not table["more"]:
+        expect(
+            "table by name", counted, Counter((one.get("task"), one["outcome"]) for one in listed)
+        )
+
+
+def _ending(model, group, event):
+    state = model.state(group, event)
+    reported = group.outcomes[event].reported if state == "acked" else None
+    return "failed" if state == "dead" else reported or state
 
 
 async def progress(world, model, group):

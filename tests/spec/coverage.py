@@ -90,7 +90,7 @@ RULES = {
     **_named("split_topic split_status get_split", "split"),
     **_named("erase erase_key", "erase"),
     **_named("erasure_status", "await_erasure"),
-    **_named("story pending replay group group_events", "audit"),
+    **_named("story pending replay group group_events list_tasks", "audit"),
     **_named("consume pull", "receive"),
     **_named("dlq retry_dead_letters purge_dead_letters", "handle_letter"),
     **_named("create_group webhooks", "create_group"),

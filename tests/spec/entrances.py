@@ -23,8 +23,12 @@ _INVALID_RECORD = 87
 def event_fields(content):
     """Return the arguments of a publish, besides the payload."""
     fields = {"message_id": content.id, "key": content.key, "at": to_ms(content.at)}
-    fields |= {"expires_at": to_ms(content.expires), "meta": {"h": content.header}}
+    fields |= {"expires_at": to_ms(content.expires), "meta": headers_of(content)}
     return _given(fields)
+
+
+def headers_of(content):
+    return {"h": content.header} | _given({"task": content.task})
 
 
 def _pending_options(effect):
@@ -85,10 +89,10 @@ class Native:
         except InvalidArgument:
             return "invalid"
 
-    async def cancel_where(self, key, end, reach):
+    async def cancel_where(self, key, end, reach, task):
         period = CancelPeriod()
         count = await self._call(
-            "cancel_where", key=key, end=to_ms(end), period=period, **_flags(reach)
+            "cancel_where", key=key, task=task, end=to_ms(end), period=period, **_flags(reach)
         )
         return count, period.cancel_id
 
@@ -116,8 +120,8 @@ class Native:
         event = await self._call("get", message_id, key=key)
         return event and (event.partition, event.offset, event.state, event.payload)
 
-    async def count_pending(self, key):
-        return await self._call("count_pending", key=key)
+    async def count_pending(self, key, task=None):
+        return await self._call("count_pending", key=key, task=task)
 
     async def erase(self, key):
         done = await self._call("erase", key=key)
@@ -228,8 +232,8 @@ class Http:
     async def reschedule(self, message_id, key, at):
         return await self._change("PATCH", message_id, {"key": key}, {"at": to_ms(at) or "now"})
 
-    async def cancel_where(self, key, end, reach):
-        body = _given({"key": key, "end": to_ms(end), "all": True}) | _flags(reach)
+    async def cancel_where(self, key, end, reach, task):
+        body = _given({"key": key, "task": task, "end": to_ms(end), "all": True}) | _flags(reach)
         _, done = await self.send("POST", "/cancel", body=body)
         return done["count"], done["cancel_id"]
 
@@ -256,8 +260,8 @@ class Http:
             return None
         return event["partition"], event["offset"], event["state"], event["payload"].encode()
 
-    async def count_pending(self, key):
-        return (await self.send("GET", "/count", {"key": key}))[1]["count"]
+    async def count_pending(self, key, task=None):
+        return (await self.send("GET", "/count", {"key": key, "task": task}))[1]["count"]
 
     async def erase(self, key):
         _, done = await self.send("POST", "/erase", body={"key": key})
@@ -309,7 +313,7 @@ class Kafka:
     async def publish(self, content, partition):
         """Return whether the record was accepted."""
         time = _given({"schedule_ts": to_ms(content.at)})
-        headers = [("h", content.header.encode())]
+        headers = [(name, value.encode()) for name, value in headers_of(content).items()]
         return await self._produce(partition, content, content.payload, headers=headers, **time)
 
     async def cancel(self, content, partition):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count, cycle
 from random import Random
 
-from tests.spec.model import Settings
+from tests.spec.model import TASKS, Settings
 from tests.spec.priority_model import QUEUE
 
 IDS = ("a", "b", "c", "d")
@@ -166,6 +166,8 @@ class Generator:
         self._integration = self._pauses.choice(("celery", "django"))
         self._outcomes = Random(f"{seed} outcomes")
         self._endings = (None, "failed", "retried") if seed > TABLE_SEEDS else (None,)
+        self._names = Random(f"{seed} names")
+        self._tasks = (None, *TASKS) if seed > TABLE_SEEDS else (None,)
         self._has_schedules = seed % 2 == 1
         self._has_jitter = seed > FIXED_SEEDS and seed % 4 == 3
         self._lost = count(1000)
@@ -362,7 +364,8 @@ class Generator:
         key = self._pick(*self._keys)
         end = self._pick(None, None, self._later() + 0.25)
         reach = self._reach()
-        return {"via": self._via(), "key": key, "end": end, "reach": reach}
+        task = self._names.choice(self._tasks)
+        return {"via": self._via(), "key": key, "end": end, "reach": reach, "task": task}
 
     def _restore(self):
         return {

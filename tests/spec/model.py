@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 #: If an id names several events, the first of these outcomes is the answer.
 PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
 UNFINISHED = ("waiting", "running", "retrying")
+TASKS = ("mail", "bill")
 STORY_FAILURES = 10
 #: A fair group may deliver one key this often while another waits: the other may have just arrived.
 TURNS_AHEAD = 2
@@ -68,6 +69,11 @@ class Content:
     @property
     def header(self):
         return f"<header {self.number}>" if self.number else ""
+
+    @property
+    def task(self):
+        """The job's name, which every third event lacks."""
+        return TASKS[self.number % 3 - 1] if self.number % 3 else None
 
 
 @dataclass(eq=False)
@@ -265,8 +271,10 @@ class Model:
         is_exact = recent and (recent[0].partition, recent[0].key) == (home, key)
         return recent[:1] if is_exact else sorted(found, key=lambda one: one not in recent)
 
-    def pending(self, key=None, end=None):
-        found = [one for one in self.events if one.state == "pending" and _within(one, key, end)]
+    def pending(self, key=None, end=None, task=None):
+        found = [
+            one for one in self.events if one.state == "pending" and _within(one, key, end, task)
+        ]
         return sorted(found, key=lambda one: (one.due, one.offset, one.partition))
 
     def _newest(self, partition, message_id):
@@ -537,16 +545,16 @@ class Model:
         """Tell whether moving an event to `due` is refused because of its expiry."""
         return event.state == "pending" and due >= (event.content.expires or float("inf"))
 
-    def cancel_where(self, key, end, reach="pending"):
-        """Cancel the events of a key, or all, that are due before `end`. Return their number."""
-        least = most = len(pending := self.pending(key, end))
-        for event in self.events if key is not None and end is None else ():
+    def cancel_where(self, key, end, reach="pending", task=None):
+        """Cancel the events of a key and a name, or all, that are due before `end`. Count them."""
+        least = most = len(pending := self.pending(key, end, task))
+        for event in self.events if key is not None and end is None and task is None else ():
             event.cancelled_again |= event.state == "cancelled" and event.key == key
         for event in pending:
             self._cancel(event)
             event.in_bulk = True
         for event in self.events if reach != "pending" else ():
-            if event.state != "fired" or event.erased or not _within(event, key, end):
+            if event.state != "fired" or event.erased or not _within(event, key, end, task):
                 continue
             if event.withdrawn:
                 most += event.withdrawn_late  # Its groups may have ended it as expired instead.
@@ -1060,8 +1068,9 @@ class Model:
         return missing
 
 
-def _within(event, key, end):
-    return key in {None, event.key} and (end is None or event.due < end)
+def _within(event, key, end, task):
+    is_named = key in {None, event.key} and task in {None, event.content.task}
+    return is_named and (end is None or event.due < end)
 
 
 def _was_pending(event, content, called):

@@ -16,7 +16,7 @@ from tests.spec import audit
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, add_effect, commit, http_event
-from tests.spec.model import SLOW_RATE, Content, Effect, Model
+from tests.spec.model import SLOW_RATE, TASKS, Content, Effect, Model
 from tests.spec.priorities import TOPICS, Priorities
 from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
@@ -288,7 +288,7 @@ class Rules:
             answer = await self._via(via).reschedule(id, key, at)
             expect("reschedule", answer, model.reschedule(id, key, at))
 
-    async def cancel_where(self, via, key, end, reach):
+    async def cancel_where(self, via, key, end, reach, task=None):
         model = self.model
         if reach != "pending" and model.now < model.leases_unknown_until:
             return
@@ -298,10 +298,10 @@ class Rules:
             return
         operation = "cancel_where" if reach == "pending" else f"cancel_where {reach}"
         self._cover(operation, [one for one in model.events if key in {None, one.key}])
-        count, cancel_id = await self._via(via).cancel_where(key, end, reach)
-        if model.pending(key, end):
+        count, cancel_id = await self._via(via).cancel_where(key, end, reach, task)
+        if model.pending(key, end, task):
             self._cancel_ids[model.step] = cancel_id
-        expect(operation, count, model.cancel_where(key, end, reach))
+        expect(operation, count, model.cancel_where(key, end, reach, task))
         if reach == "running":
             await self._check_told()
 
@@ -337,6 +337,8 @@ class Rules:
         if not self.model.may_be_found(id):
             expect("get", answer, next(iter(found), None))
         expect("count", await self._via(via).count_pending(key), len(self.model.pending(key)))
+        counted = await self._via(via).count_pending(key, TASKS[0])
+        expect("count by name", counted, len(self.model.pending(key, task=TASKS[0])))
 
     async def erase(self, via, key):
         self._cover("erase", [one for one in self.model.events if one.key == key])

@@ -128,6 +128,7 @@ from chronosdb.wire.messages import (
     SplitStatus,
     TopicInfo,
 )
+from chronosdb.wire.tasks import check_task
 
 T = TypeVar("T")
 
@@ -620,18 +621,21 @@ class Client:
         start: Time | None = None,
         end: Time | None = None,
         key: Key | None = None,
+        task: str | None = None,
     ) -> AsyncIterator[StoredEvent]:
         """Iterate over the unfired events due in [start, end), in order of due time.
 
         The listing is not a snapshot. An event rescheduled during iteration may appear twice or not
         at all; any other event that stays pending appears once. Filtering by `key` uses the
-        key index of each partition that has the key.
+        key index of each partition that has the key. `task` selects the jobs whose header of that
+        name has this value, and reads all events of the range.
 
         Raises:
+            Conflict: `task` is given, and a node is too old to select by it.
             TypeError: a datetime is naive.
             NotFound: no such topic.
         """
-        selection = self._pending_filter(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key, task)
         listing = partial(list_pending, self._cluster, self._topics, selection)
         async for event in self._topics.listed(topic, listing):
             yield event
@@ -643,12 +647,13 @@ class Client:
         start: Time | None = None,
         end: Time | None = None,
         key: Key | None = None,
+        task: str | None = None,
     ) -> int:
         """Count the unfired events due in [start, end).
 
         Arguments and errors are as for `pending`.
         """
-        selection = self._pending_filter(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key, task)
         count = partial(count_pending, self._cluster, self._topics, selection)
         return await self._topics.read_all(topic, count)
 
@@ -726,6 +731,7 @@ class Client:
         start: Time | None = None,
         end: Time | None = None,
         key: Key | None = None,
+        task: str | None = None,
         dry_run: bool = False,
         queued: bool = False,
         retries: bool = False,
@@ -741,7 +747,7 @@ class Client:
         even if that fails halfway. `progress` is called after each page with the number so far.
         Other arguments and errors are as for `pending`.
         """
-        selection = self._pending_filter(topic, start, end, key)
+        selection = self._pending_filter(topic, start, end, key, task)
         period = period or CancelPeriod()
         total, _ = await bulk.cancel(
             self._cluster.call,
@@ -854,12 +860,14 @@ class Client:
         start: Time | None,
         end: Time | None,
         key: Key | None,
+        task: str | None = None,
     ) -> PendingFilter:
         return PendingFilter(
             check_name("topic", topic),
             MIN_TIME_MS if start is None else time_ms("start", start, self._seams.now_ms),
             MAX_TIME_MS + 1 if end is None else time_ms("end", end, self._seams.now_ms),
             None if key is None else check_key(key),
+            None if task is None else check_task(task),
         )
 
     async def _look_up(

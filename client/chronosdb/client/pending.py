@@ -13,7 +13,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, page_events
 from chronosdb.client.runtime.concurrency import each
 from chronosdb.client.topics import Topics
-from chronosdb.common.bulk import PendingFilter, Step
+from chronosdb.common.bulk import PendingFilter, Step, count_by_task
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_PAGE_ROWS
@@ -47,10 +47,16 @@ async def count_pending(
     cluster: Cluster, topics: Topics, selection: PendingFilter, partitions: int
 ) -> int:
     """Count the matching pending events in all partitions."""
-    requests = [
-        m.CountPending(0, selection.topic, index, *selection.criteria)
-        for index in await topics.holding(selection.topic, selection.key, range(partitions))
-    ]
+    asked = await topics.holding(selection.topic, selection.key, range(partitions))
+    if selection.task is not None:
+        counts = []
+
+        async def count(index: int) -> None:
+            counts.append(await count_by_task(cluster.call, selection, index))
+
+        await each(count, asked)
+        return sum(counts)
+    requests = [m.CountPending(0, selection.topic, index, *selection.criteria) for index in asked]
     return sum(reply.count for reply in await cluster.call_each(requests))
 
 
@@ -98,9 +104,8 @@ class _Cursor:
     async def next(self) -> StoredEvent | None:
         """Return the next event, or None at the end."""
         while not self._rows and self._more:
-            where = self._selection.topic, self._partition, *self._selection.criteria
             page = await self._cluster.call(
-                m.ListPending(0, *where, self._after, self._limit, self._page_bytes)
+                self._selection.listing(self._partition, self._after, self._limit, self._page_bytes)
             )
             self._rows = page_events("pending", self._partition, page)[::-1]
             self._after = page.next

@@ -20,6 +20,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import Conflict, InvalidArgument
 from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.messages.pending import Place
 
 Overdue: TypeAlias = Literal["deliver", "skip"]
 OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
@@ -39,17 +40,25 @@ Walk: TypeAlias = Callable[[Step], Awaitable[str | None]]
 
 @dataclass(frozen=True, slots=True)
 class PendingFilter:
-    """A filter for pending events due in [start_ms, end_ms), optionally with one key."""
+    """A filter for pending events due in [start_ms, end_ms), optionally of one key and name."""
 
     topic: str
     start_ms: int
     end_ms: int
     key: bytes | None
+    task: str | None = None
 
     @property
     def criteria(self) -> tuple[int, int, bytes | None]:
-        """The fields that select events in a request."""
+        """The fields that select events in a request, except for the name."""
         return self.start_ms, self.end_ms, self.key
+
+    def listing(
+        self, partition: int, after: Place | None, limit: int, page_bytes: int
+    ) -> m.ListPending | m.ListByTask:
+        """Return the request for one page of the selected events."""
+        fields = self.topic, partition, *self.criteria, after, limit, page_bytes
+        return m.ListByTask(0, *fields, self.task) if self.task else m.ListPending(0, *fields)
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
@@ -156,6 +165,30 @@ def withdrawal(*, queued: bool, retries: bool, running: bool) -> type[m.Withdraw
     return m.WithdrawRetries if retries else m.Withdraw if queued else None
 
 
+async def count_by_task(send: Send, selection: PendingFilter, partition: int) -> int:
+    """Count one partition's pending jobs of the selected name, page by page."""
+    assert selection.task is not None
+    where = selection.topic, partition, *selection.criteria
+    total = 0
+    after = None
+    while True:
+        page: m.CountedByTask = await send(m.CountByTask(0, *where, after, selection.task))
+        total += page.count
+        if (after := page.next) is None:
+            return total
+
+
+def _cancel_request(
+    task: str | None, *, queued: bool, retries: bool, running: bool
+) -> Callable[..., m.PartitionRequest[Any]]:
+    """Return the constructor of a bulk cancel's requests."""
+    kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
+    kind = m.WithdrawRunningWhere if running else kind
+    if task is None:
+        return kind or m.CancelWhere
+    return partial(m.CancelByTask, task=task, reach=kind.reach if kind else "pending")
+
+
 async def cancel(
     send: Send,
     walk: Walk,
@@ -175,8 +208,7 @@ async def cancel(
     Return the number of events, and the cursor at which `walk` stopped early, if it did.
     """
     _check_progress(progress)
-    kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else m.CancelWhere
-    kind = m.WithdrawRunningWhere if running else kind
+    kind = _cancel_request(selection.task, queued=queued, retries=retries, running=running)
     first_sent_s: dict[int, float] = {}
     total = 0
 

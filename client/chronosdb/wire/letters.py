@@ -16,6 +16,7 @@ from chronosdb.wire.causes import cause_of
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.limits import MAX_META_BYTES
 from chronosdb.wire.messages import DeadLettersPage
+from chronosdb.wire.tasks import task_of
 from chronosdb.wire.text import text_id
 from chronosdb.wire.unreadable import UNREADABLE
 
@@ -91,6 +92,8 @@ class Selection:
     reason: str | None = None
     before_ms: int | None = None
     cause: str | None = None
+    task: str | None = None
+    since_ms: int | None = None
 
     def of(self, page: DeadLettersPage) -> list[Letter]:
         """Decode the matching letters of a page. Raises ChronosError if the page is malformed."""
@@ -117,6 +120,8 @@ class Selection:
             and self.reason in {None, letter.failure.reason if letter.failure else ""}
             and (self.before_ms is None or letter.failed_ms < self.before_ms)
             and (self.cause is None or self.cause == letter.cause)
+            and (self.task is None or self.task == task_of(letter.meta))
+            and (self.since_ms is None or letter.failed_ms >= self.since_ms)
         )
 
 

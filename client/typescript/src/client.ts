@@ -33,11 +33,13 @@ export interface CancelOptions extends Lookup {
   running?: boolean;
 }
 
-/** The pending events that are due in [start, end), optionally of one key. */
+/** The pending events that are due in [start, end), optionally of one key and name. */
 export interface Filter {
   start?: Time;
   end?: Time;
   key?: Key;
+  /** The job's name, which is its header `task`. */
+  task?: string;
 }
 
 /** The events of a bulk cancel. Without a filter, set `all`. */
@@ -186,7 +188,7 @@ export class Client {
     topic: string,
     options: ReplayOptions = {},
   ): AsyncGenerator<ReplayedEvent<T>, void> {
-    checkFields("the options", options, ["by", "start", "end", "key"]);
+    checkFields("the options", options, ["by", "start", "end", "key", "task"]);
     const { by = "fired", ...filter } = options;
     const query = { ...encodeFilter(filter), by, limit: PAGE_EVENTS };
     const read = (cursor: string) =>
@@ -208,15 +210,16 @@ export class Client {
       "start",
       "end",
       "key",
+      "task",
       "all",
       "dry_run",
       "queued",
       "retries",
       "running",
     ]);
-    checkFilters(selection, ["start", "end", "key"]);
-    const { start, end, key, ...flags } = selection;
-    const where = { ...encodeFilter({ start, end, key }), ...flags };
+    checkFilters(selection, ["start", "end", "key", "task"]);
+    const { start, end, key, task, ...flags } = selection;
+    const where = { ...encodeFilter({ start, end, key, task }), ...flags };
     // Choose the id here, so that it also covers the events of a request whose response is lost.
     const ownId = this.#api.hasLevel4 ? randomBytes(16).toString("hex") : undefined;
     let cancel_id: string | undefined;
@@ -274,9 +277,9 @@ function target(topic: string, id: string, { key }: Lookup) {
 }
 
 function encodeFilter(filter: Filter) {
-  checkFields("the filter", filter, ["start", "end", "key"]);
-  const { start, end, key } = filter;
-  return { start: time("start", start), end: time("end", end), ...encodeKey(key) };
+  checkFields("the filter", filter, ["start", "end", "key", "task"]);
+  const { start, end, key, task } = filter;
+  return { start: time("start", start), end: time("end", end), ...encodeKey(key), task };
 }
 
 /**

@@ -7,11 +7,13 @@ import { checkFields, checkFilters, time, type Time } from "./values.js";
 
 export type DeadLetter<T = unknown> = Decoded<WithId<Schemas["DeadLetter"]>, T>;
 
-/** The group that failed, the exact reason or cause, and a time before which it failed. */
+/** The group that failed, the exact reason or cause, the job's name, and when it failed. */
 export interface LetterFilter {
   group?: string;
   reason?: string;
   cause?: string;
+  task?: string;
+  since?: Time;
   before?: Time;
 }
 
@@ -22,7 +24,11 @@ export interface LetterSelection extends LetterFilter {
   dry_run?: boolean;
 }
 
-const FILTER = ["group", "reason", "cause", "before"] as const;
+const FILTER = ["group", "reason", "cause", "task", "since", "before"] as const;
+
+function period({ since, before }: LetterFilter) {
+  return { since: time("since", since), before: time("before", before) };
+}
 
 export class DeadLetters {
   readonly #api: Api;
@@ -34,7 +40,7 @@ export class DeadLetters {
   /** List the letters that were neither retried nor purged, oldest first. */
   async *list<T>(topic: string, filter: LetterFilter = {}): AsyncGenerator<DeadLetter<T>, void> {
     checkFields("the filter", filter, FILTER);
-    const query = { ...filter, before: time("before", filter.before), limit: PAGE_EVENTS };
+    const query = { ...filter, ...period(filter), limit: PAGE_EVENTS };
     const read = (cursor: string) =>
       this.#api.call("GET /topics/{topic}/dead-letters", {
         path: { topic },
@@ -57,7 +63,7 @@ export class DeadLetters {
   async #settle(verb: "retry" | "purge", topic: string, selection: LetterSelection) {
     checkFields("the selection", selection, [...FILTER, "ids", "all", "dry_run"]);
     checkFilters(selection, [...FILTER, "ids"]);
-    const body = { ...selection, before: time("before", selection.before) };
+    const body = { ...selection, ...period(selection) };
     const route = `POST /topics/{topic}/dead-letters/${verb}` as const;
     return changeAll((cursor) =>
       this.#api.call(route, { path: { topic }, body: { ...body, cursor } }),

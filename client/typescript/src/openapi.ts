@@ -619,6 +619,10 @@ export interface components {
             meta: {
                 [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
             };
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
         };
         /**
          * Binary
@@ -788,7 +792,8 @@ export interface components {
          * ReplayedEvent
          * @description A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
          *
-         *     Likewise, `cancelled_ts` needs the order "cancelled".
+         *     Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `outcome`, this is
+         *     the one that needs attention most. `reason` is the start of its last failure's.
          */
         ReplayedEvent: {
             /** @description The event's id. */
@@ -820,10 +825,6 @@ export interface components {
             published_ts: number;
             /** @description When the event expires, in epoch ms; null for never. */
             expires_ts: number | null;
-            /** @description When the event fired, in epoch ms. */
-            fired_ts: number | null;
-            /** @description When the event was cancelled, in epoch ms. Only a replay by cancel time has it. */
-            cancelled_ts: number | null;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */
@@ -841,6 +842,21 @@ export interface components {
             meta: {
                 [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
             };
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
+            /** @description When the event fired, in epoch ms. */
+            fired_ts: number | null;
+            /** @description When the event was cancelled, in epoch ms. Only a replay by cancel time has it. */
+            cancelled_ts: number | null;
+            /**
+             * @description What has become of the event, in the group that needs attention most.
+             * @enum {unknown}
+             */
+            outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
+            /** @description The start of the reason for its last failure in that group. */
+            reason?: string;
         };
         /**
          * Deliveries
@@ -1145,6 +1161,10 @@ export interface components {
             meta: {
                 [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
             };
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
         };
         /**
          * GroupOutcome
@@ -1357,6 +1377,10 @@ export interface components {
             meta: {
                 [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
             };
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
         };
         /**
          * FailureInfo
@@ -1495,6 +1519,10 @@ export interface components {
              * @enum {string}
              */
             overlap: "allow" | "skip";
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */
@@ -1767,7 +1795,7 @@ export interface operations {
     list_events: {
         parameters: {
             query?: {
-                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                /** @description Text that the id, key, headers or payload must contain, in any case. */
                 contains?: string;
                 /** @description The most items to return. */
                 limit?: number;
@@ -1783,6 +1811,8 @@ export interface operations {
                 start?: number | string;
                 /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                 end?: number | string;
+                /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                task?: string;
             };
             header?: never;
             path: {
@@ -1833,7 +1863,7 @@ export interface operations {
                 max_wait?: number | string;
                 /** @description Store nothing while the id is pending, and otherwise a new event. */
                 if_pending?: "keep";
-                /** @description The end of the period of cancel times, which is not part of it. */
+                /** @description Whether `replace` or `if_pending` applies to an earlier event until it is due, which is the default, or until a handler has started it. */
                 until?: "due" | "started";
                 /** @description Whether the node waits up to 10 s for a partition that is full or has no leader. */
                 retry?: boolean;
@@ -2055,6 +2085,8 @@ export interface operations {
                 start?: number | string;
                 /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                 end?: number | string;
+                /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                task?: string;
             };
             header?: never;
             path: {
@@ -2147,6 +2179,8 @@ export interface operations {
                     start?: (number | string) | null;
                     /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                     end?: (number | string) | null;
+                    /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                    task?: string | null;
                 };
             };
         };
@@ -2189,8 +2223,12 @@ export interface operations {
                 newest_first?: boolean;
                 /** @description The partition's number, from 0. */
                 partition?: number;
-                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                /** @description Text that the id, key, headers or payload must contain, in any case. */
                 contains?: string;
+                /** @description Whether to add each event's `outcome` and `reason`. */
+                outcomes?: boolean;
+                /** @description Only the events with this outcome. */
+                outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
                 /** @description The most items to return. */
                 limit?: number;
                 /** @description The `next` of the previous page. */
@@ -2205,6 +2243,8 @@ export interface operations {
                 start?: number | string;
                 /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                 end?: number | string;
+                /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                task?: string;
             };
             header?: never;
             path: {
@@ -2870,7 +2910,11 @@ export interface operations {
                 cause?: string;
                 /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                 before?: number | string;
-                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                /** @description Only the events that failed at or after this time. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                since?: number | string;
+                /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                task?: string;
+                /** @description Text that the id, key, headers or payload must contain, in any case. */
                 contains?: string;
                 /** @description Whether to reverse the order. */
                 newest_first?: boolean;
@@ -2940,6 +2984,10 @@ export interface operations {
                     cause?: string | null;
                     /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                     before?: (number | string) | null;
+                    /** @description Only the events that failed at or after this time. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    since?: (number | string) | null;
+                    /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                    task?: string | null;
                     /** @description The ids of the dead letters, or of their original events. */
                     ids?: (string | number)[] | null;
                     /**
@@ -3011,6 +3059,10 @@ export interface operations {
                     cause?: string | null;
                     /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
                     before?: (number | string) | null;
+                    /** @description Only the events that failed at or after this time. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    since?: (number | string) | null;
+                    /** @description The job's name, which is its header `task`. The job's name: the exact value of its header `task`. */
+                    task?: string | null;
                     /** @description The ids of the dead letters, or of their original events. */
                     ids?: (string | number)[] | null;
                     /**

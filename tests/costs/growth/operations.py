@@ -15,7 +15,7 @@ from tests.support.http_api import Api
 from tests.support.secured import ADMIN_TOKEN
 
 DAY_MS = 86_400_000
-#: The key of five events, whose ids are "mine0" to "mine4". The other events alternate between "a" and "b".
+#: The key and name of five events, with the ids "mine0" to "mine4". The others alternate between "a" and "b".
 MINE = "mine"
 _BATCH = 250
 
@@ -28,7 +28,8 @@ async def store(node, db, state, count):
     names = [(f"e{n}", "ab"[n % 2]) for n in range(count)]
     names += [(f"{MINE}{n}", MINE) for n in range(5)]
     events = [
-        Event(payload=b"x", message_id=one, key=key, schedule_ts=due_ms) for one, key in names
+        Event(payload=b"x", message_id=one, key=key, meta={"task": key}, schedule_ts=due_ms)
+        for one, key in names
     ]
     for start in range(0, len(events), _BATCH):
         await db.publish_many("t", events[start : start + _BATCH])
@@ -85,6 +86,7 @@ async def _split(db):
 _GROUP = "/topics/t/groups/g"
 _FIRED = "queued running retrying"
 _ONE = {"key": MINE}
+_FAILED = {"by": "fired", "newest_first": True, "outcome": "failed"}
 
 #: The operations whose work follows the store. Each takes steps within one budget.
 BULK = {
@@ -92,6 +94,14 @@ BULK = {
     **_in("pending", "pending by key", _db("pending", key="a")),
     **_in("pending", "count_pending", _db("count_pending", start=0)),
     **_in("pending", "count_pending by key", _db("count_pending", key="a")),
+    **_in("pending", "pending by name", _db("pending", task=MINE)),
+    **_in("pending", "count_pending by name", _db("count_pending", task="a")),
+    **_in(
+        "pending queued retrying",
+        "cancel_where by name",
+        _db("cancel_where", task="a", retries=True),
+    ),
+    **_in("running", "cancel_where by a rare name", _db("cancel_where", task=MINE, running=True)),
     **_in("pending", "cancel_where", _db("cancel_where", start=0)),
     **_in("pending queued", "cancel_where by key", _db("cancel_where", key="a", queued=True)),
     **_in("queued retrying", "cancel_where retries", _db("cancel_where", start=0, retries=True)),
@@ -110,6 +120,7 @@ BULK = {
     **_in("pending", "delete_topic", _db("delete_topic")),
     **_in("dead", "dlq.list", _db("dlq.list")),
     **_in("dead", "dlq.retry", _db("dlq.retry")),
+    **_in("dead", "dlq.retry by name", _db("dlq.retry", task="a")),
     **_in("dead", "dlq.redrive", _db("dlq.redrive")),
     **_in("dead", "dlq.purge", _db("dlq.purge")),
     # These three name one key or id, but search the period's cancels, the oldest retries or the letters.
@@ -119,6 +130,15 @@ BULK = {
     **_in("pending", "http:list_events", _http("GET", "/events", limit=1000)),
     **_in("pending", "http:reschedule_events", _http("POST", "/reschedule", all=True, after="2d")),
     **_in("queued", "http:replay", _http("GET", "/replay", limit=1000)),
+    **_in("pending", "http:list_events by text", _http("GET", "/events", contains="é")),
+    **_in(
+        "pending",
+        "http:reschedule_events by name",
+        _http("POST", "/reschedule", task="a", after="2d"),
+    ),
+    **_in("queued", "http:replay by name", _http("GET", "/replay", task="a")),
+    **_in("queued dead", "http:replay by outcome", _http("GET", "/replay", **_FAILED)),
+    **_in("queued retrying dead", "http:list_tasks", _http("GET", "/tasks")),
     **_in("retrying", "http:list_group_events", _http("GET", "/groups/g/events", limit=1000)),
     **_in("dead", "http:list_dead_letters", _http("GET", "/dead-letters", limit=1000)),
     **_in("dead", "http:list_causes", _http("GET", "/dead-letters/causes")),

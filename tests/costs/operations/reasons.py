@@ -22,7 +22,7 @@ REASONS = {
             " dlq.list dlq.inspect dlq.redrive dlq.purge celery.purge http.cancel_events"
             " http.count_events http.list_causes http.list_dead_letters http.list_events"
             " http.list_group_events http.purge_dead_letters http.retry_dead_letters http.replay"
-            " http.reschedule_events http.restore_events http.retry_now",
+            " http.reschedule_events http.restore_events http.retry_now http.list_tasks",
             "It concerns every partition. A client asks at least 12 of them at a time.",
         ),
         "dlq.retry": "It makes a request for each partition that has dead letters.",

@@ -272,6 +272,7 @@ HTTP = {
     "count_events": _get(f"{TOPIC}/count"),
     "replay": _get(f"{TOPIC}/replay?limit=10"),
     "list_dead_letters": _get(f"{TOPIC}/dead-letters"),
+    "list_tasks": _get(f"{TOPIC}/tasks"),
     "list_causes": _get(f"{TOPIC}/dead-letters/causes"),
     "retry_dead_letters": lambda s: p(
         s.http, "POST", f"{TOPIC}/dead-letters/retry", ids=[s.letter()]

@@ -63,8 +63,10 @@ async def cancel(world, span, job):
 
 
 async def cancel_key(world, _span, key):
-    topic = world.program.topic
-    await _change(world, "cancel", key, lambda: world.db.cancel_where(topic, key=key, queued=True))
+    """Cancel a key's jobs. Every second time by their name, which is the key in virtual programs."""
+    by = "key" if world.program.is_real or len(world.history.changes) % 2 else "task"
+    cancel_them = partial(world.db.cancel_where, world.program.topic, queued=True, **{by: key})
+    await _change(world, "cancel", key, cancel_them)
 
 
 async def stop(world, span, job, by_key):

@@ -42,6 +42,12 @@ REQUESTS = [
     (m.Change(0, "idle", 0, b"a", None), "change topic idle"),
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),
+    (m.ListByTask(0, "idle", 0, 0, 1, None, None, 1, 0, "a"), "read topic idle"),
+    (m.CountByTask(0, "idle", 0, 0, 1, None, None, "a"), "read topic idle"),
+    (
+        m.CancelByTask(0, "idle", 0, 0, 1, None, None, 1, False, None, "a", "pending"),
+        "change topic idle",
+    ),
     (m.CancelWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (
         m.RestoreCancelled(0, "idle", 0, 0, 1, 0, 1, None, False, False, None, bytes(16)),

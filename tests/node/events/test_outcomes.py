@@ -354,9 +354,9 @@ async def test_a_range_is_read_with_its_outcomes(node, db):
     async with consume(db) as events:
         for n in range(149):
             (await anext(events)).report("succeeded" if n % 50 else "failed")
-    found = await read_finished(leader(node), "g", 1, 150, with_attempts=True)
-    assert [n for n, one in enumerate(found, 1) if one.ended_as != "succeeded"] == [50, 100, 149]
-    assert [len(one.attempts) for one in found] == [1] * 148 + [0]
+    found = await read_finished(leader(node), range(1, 150), (), with_durations=True)
+    assert [n for n, one in found.items() if one.outcome != "succeeded"] == [50, 100, 149]
+    assert [len(one.durations_ms) for one in found.values()] == [1] * 148 + [0]
 
 
 async def test_an_attempt_of_a_busy_group_takes_under_100_bytes(autojump_clock):

@@ -46,6 +46,7 @@ from chronosdb.wire.letters import (
 from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS, LetterRange
 from chronosdb.wire.meta import decode_meta
+from chronosdb.wire.tasks import check_task
 
 # Not under "chronosdb.client", which is silent unless the application configures logging.
 logger = logging.getLogger("chronosdb.dlq")
@@ -257,8 +258,8 @@ class DeadLetters:
     or the original event's. Retried, redriven and purged dead letters are no longer listed. To
     restore them, call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
 
-    Letters are selected by `ids`, the `group` that failed, the exact `reason`, and a time `before`
-    which they failed.
+    Letters are selected by `ids`, the `group` that failed, the exact `reason`, the job's name
+    `task`, and the period [since, before) in which they failed.
     """
 
     def __init__(self, cluster: Cluster, topics: Topics, now_ms: Callable[[], int]) -> None:
@@ -273,6 +274,8 @@ class DeadLetters:
         group: str | None = None,
         reason: str | None = None,
         before: Time | None = None,
+        since: Time | None = None,
+        task: str | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[DeadLetter]:
         """Iterate over a topic's dead letters, oldest first within each partition.
@@ -281,7 +284,8 @@ class DeadLetters:
             NotFound: no such topic.
         """
         checked = None if limit is None else check_count("limit", limit, 1, 2**63 - 1)
-        return Letters(self._pages(topic, self._select(None, group, reason, before)), checked)
+        wanted = self._select(None, group, reason, before, since=since, task=task)
+        return Letters(self._pages(topic, wanted), checked)
 
     async def inspect(self, topic: str, message_id: MessageId) -> DeadLetter | None:
         """Return the first dead letter with this id, or None.
@@ -302,6 +306,8 @@ class DeadLetters:
         group: str | None = None,
         reason: str | None = None,
         before: Time | None = None,
+        since: Time | None = None,
+        task: str | None = None,
         rate: float | None = None,
         progress: Callable[[int], object] | None = None,
     ) -> int:
@@ -317,6 +323,8 @@ class DeadLetters:
             group: Retry only this group's letters.
             reason: Retry only the letters with exactly this reason.
             before: Retry only the events that failed before this time.
+            since: Retry only the events that failed at or after this time.
+            task: Retry only the jobs of this name.
             rate: The maximum number of events per second.
             progress: Called after each batch with the number retried so far.
 
@@ -334,7 +342,7 @@ class DeadLetters:
         )
         retried = skipped = 0
         for some, extent in await self._retry_batches(
-            topic, self._select(ids, group, reason, before)
+            topic, self._select(ids, group, reason, before, since=since, task=task)
         ):
             remaining = extent
             while remaining is None or remaining:
@@ -363,6 +371,8 @@ class DeadLetters:
         group: str | None = None,
         reason: str | None = None,
         before: Time | None = None,
+        since: Time | None = None,
+        task: str | None = None,
         rate: float | None = None,
     ) -> int:
         """Republish dead letters to their original topic, and return their number.
@@ -382,7 +392,7 @@ class DeadLetters:
         # Do not trust the topic in a letter's headers, which anyone who may publish to the
         # dead-letter topic can set.
         source = check_name("topic", topic).removesuffix(SUFFIX)
-        wanted = self._select(ids, group, reason, before)
+        wanted = self._select(ids, group, reason, before, since=since, task=task)
         async for letters in self._pages(topic, wanted, create_group=True):
             page = _events_among(letters)
             if page and not count:
@@ -404,6 +414,8 @@ class DeadLetters:
         group: str | None = None,
         reason: str | None = None,
         before: Time | None = None,
+        since: Time | None = None,
+        task: str | None = None,
     ) -> int:
         """Discard dead letters, and return their number.
 
@@ -414,7 +426,9 @@ class DeadLetters:
             TypeError: `before` is a naive datetime.
         """
         count = 0
-        async for page in self._pages(topic, self._select(ids, group, reason, before)):
+        async for page in self._pages(
+            topic, self._select(ids, group, reason, before, since=since, task=task)
+        ):
             await self._settle(topic, page, "purged")
             count += len(page)
         return count
@@ -425,23 +439,30 @@ class DeadLetters:
         group: str | None,
         reason: str | None,
         before: Time | None,
+        *,
+        since: Time | None = None,
+        task: str | None = None,
     ) -> Selection:
         if isinstance(ids, str):  # A str would be iterated character by character.
             raise TypeError(f"ids must be a collection such as [{ids!r}], not a str")
         if not isinstance(reason, str | None):
             raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-        before_ms = None if before is None else time_ms("before", before, self._now_ms)
         return Selection(
-            None if ids is None else frozenset(map(str, ids)), group, reason, before_ms
+            None if ids is None else frozenset(map(str, ids)),
+            group,
+            reason,
+            before_ms=None if before is None else time_ms("before", before, self._now_ms),
+            since_ms=None if since is None else time_ms("since", since, self._now_ms),
+            task=None if task is None else check_task(task),
         )
 
     async def _retry_batches(self, topic: str, wanted: Selection) -> Sequence[_RetryBatch]:
         """Split a selection of dead letters into the arguments of retry requests.
 
-        Such a request can select only by id, group and position. So a selection by reason or time
+        Such a request can select only by id, group and position. So any other selection
         is first listed here, and turned into ids.
         """
-        if wanted.reason is None and wanted.before_ms is None:
+        if wanted == Selection(wanted.ids, wanted.group):
             return [(some, None) for some in _id_batches(wanted.ids)]
         # List all letters before retrying any, so that an event that fails again is not retried
         # twice.

@@ -21,9 +21,11 @@ from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
     format_time,
+    job_suffix,
     json_meta,
     parsed_by,
 )
+from chronosdb.wire.tasks import check_task
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -36,11 +38,31 @@ def dlq() -> None:
     """
 
 
+def _filter_options(command: F) -> F:
+    """Add the options that filter dead letters. Each is named as in `DeadLetters.list`."""
+    time: dict[str, Any] = {"metavar": "TIME", "callback": parsed_by(cli_bound)}
+    for option in (
+        tz_option,
+        click.option("--before", help="Only events that failed before this time.", **time),
+        click.option("--since", help="Only events that failed at or after this time.", **time),
+        click.option("--reason", help="Only events that failed for exactly this reason."),
+        click.option(
+            "--task",
+            callback=parsed_by(check_task),
+            metavar="NAME",
+            help='Only jobs of this name, which is their header "task".',
+        ),
+        click.option("--group", help="Only this consumer group's dead letters."),
+    ):
+        command = option(command)
+    return command
+
+
 def _selection_options(command: F) -> F:
     """Add the arguments and options that select dead letters."""
     for choice in (
         click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
-        click.option("--group", help="Select only this consumer group's dead letters."),
+        _filter_options,
         click.argument("ids", metavar="[ID]...", nargs=-1),
         click.argument("topic"),
     ):
@@ -50,15 +72,17 @@ def _selection_options(command: F) -> F:
 
 @dlq.command("list")
 @click.argument("topic")
-@click.option("--group", help="List only this consumer group's dead letters.")
+@_filter_options
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many dead letters.")
 @pass_app
-def list_letters(app: App, topic: str, group: str | None, limit: int | None) -> None:
+def list_letters(
+    app: App, /, topic: str, group: str | None, limit: int | None, **where: Any
+) -> None:
     """List the dead letters of TOPIC."""
 
     async def show(db: Client) -> int:
         shown = 0
-        async for letter in db.dlq.list(topic, group=group, limit=limit):
+        async for letter in db.dlq.list(topic, limit=limit, group=group, **_given(where)):
             _line(app, letter)
             shown += 1
         return shown
@@ -99,22 +123,26 @@ _rate_option = click.option(
 @pass_app
 def retry(
     app: App,
+    /,
     topic: str,
     *,
     ids: tuple[str, ...],
     group: str | None,
     everything: bool,
     rate: float | None,
+    **where: Any,
 ) -> None:
     """Deliver dead letters of TOPIC again to the group that failed.
 
-    Select them by ID, --group or --all. The events keep their ids and start again at attempt 1.
+    Select them by ID, filters or --all. The events keep their ids and start again at attempt 1.
     Other consumer groups do not receive them.
     """
-    _require_selection(ids, group, everything)
+    _require_selection(ids, group, everything or bool(_given(where)))
     with app.output.steps("retrying dead letters", None) as show:
         count = app.run(
-            lambda db: db.dlq.retry(topic, ids=ids or None, group=group, rate=rate, progress=show)
+            lambda db: db.dlq.retry(
+                topic, ids=ids or None, rate=rate, progress=show, group=group, **_given(where)
+            )
         )
     _report(app, topic, ids, "retried", count)
 
@@ -125,61 +153,64 @@ def retry(
 @pass_app
 def redrive(
     app: App,
+    /,
     topic: str,
     *,
     ids: tuple[str, ...],
     group: str | None,
     everything: bool,
     rate: float | None,
+    **where: Any,
 ) -> None:
     """Republish dead letters to TOPIC, due immediately.
 
-    Select them by ID, --group or --all. The events get new ids and are delivered to every consumer
+    Select them by ID, filters or --all. The events get new ids and are delivered to every consumer
     group of TOPIC. The header chronos.original_id has the old id. To reach only the group that
     failed, use "chronos dlq retry".
     """
-    _require_selection(ids, group, everything)
+    _require_selection(ids, group, everything or bool(_given(where)))
     chosen = ids or None
-    count = app.run(lambda db: db.dlq.redrive(topic, ids=chosen, group=group, rate=rate))
+    count = app.run(
+        lambda db: db.dlq.redrive(topic, ids=chosen, rate=rate, group=group, **_given(where))
+    )
     _report(app, topic, ids, "redriven", count)
 
 
 @dlq.command()
 @_selection_options
-@click.option(
-    "--before",
-    "before_ms",
-    metavar="TIME",
-    callback=parsed_by(cli_bound),
-    help="Select only events that were dead-lettered before this time.",
-)
-@tz_option
 @yes_option
 @pass_app
 def purge(
     app: App,
+    /,
     topic: str,
     *,
     ids: tuple[str, ...],
     group: str | None,
     everything: bool,
-    before_ms: int | None,
     yes: bool,
+    **where: Any,
 ) -> None:
     """Discard dead letters of TOPIC.
 
-    Select them by ID, --group, --before or --all.
+    Select them by ID, filters or --all.
     """
-    _require_selection(ids, group, everything or before_ms is not None)
+    _require_selection(ids, group, everything or bool(_given(where)))
     confirm(f'Discard the selected dead letters of topic "{topic}"?', yes=yes)
     chosen = ids or None
-    count = app.run(lambda db: db.dlq.purge(topic, ids=chosen, group=group, before=before_ms))
+    count = app.run(lambda db: db.dlq.purge(topic, ids=chosen, group=group, **_given(where)))
     _report(app, topic, ids, "purged", count)
 
 
-def _require_selection(ids: tuple[str, ...], group: str | None, everything: bool) -> None:
-    if not ids and group is None and not everything:
-        raise click.UsageError("No dead letters selected: pass IDs, --group or --all.")
+def _given(options: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _require_selection(ids: tuple[str, ...], group: str | None, has_other: bool) -> None:
+    if not ids and group is None and not has_other:
+        raise click.UsageError(
+            "No dead letters selected: pass IDs, a filter such as --task or --group, or --all."
+        )
 
 
 def _report(app: App, topic: str, ids: tuple[str, ...], outcome: str, count: int) -> None:
@@ -202,7 +233,8 @@ def _line(app: App, letter: DeadLetter) -> None:
     times = counted(letter.attempts, "attempt")
     when = format_time(letter.failed_ts)
     subject = f"{letter.message_id}  group={letter.group}"
-    app.output.text([f"{when}  {subject}  {times}: {letter.reason}"])
+    job = job_suffix(letter.meta, letter.payload)
+    app.output.text([f"{when}  {subject}{job}  {times}: {letter.reason}"])
 
 
 def _as_json(letter: DeadLetter) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.outcomes import outcome_as_json, summary
 from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import format_age
+from chronosdb.client.cli.values import format_age, job_suffix
 from chronosdb.wire.choices import ActiveState
 
 
@@ -85,4 +85,5 @@ def _show(app: App, topic: str, one: GroupEvent) -> None:
     reason = "".join(f"; last failure: {failure.reason}" for failure in one.outcome.failures)
     started_ts = one.outcome.started_ts
     age = "" if started_ts is None else f" ({format_age(max(0, Seams().now_ms() - started_ts))})"
-    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{age}{reason}"])
+    job = job_suffix(one.event.meta, one.event.payload)
+    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{age}{reason}{job}"])

@@ -29,8 +29,9 @@ from chronosdb.client.cli.time_options import (
     cli_due,
     tz_option,
 )
-from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
+from chronosdb.client.cli.values import bytes_text, content_text, format_time, parsed_by
 from chronosdb.common.bulk import OVERDUE_CHOICES, Overdue, check_cancel_id
+from chronosdb.wire.tasks import check_task
 from chronosdb.wire.times import parse_delay_ms
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -76,9 +77,18 @@ def _filter_options(command: F) -> F:
     return command
 
 
+_task_option = click.option(
+    "--task",
+    callback=parsed_by(check_task),
+    metavar="NAME",
+    help='Only jobs of this name, which is their header "task".',
+)
+
+
 @pending.command("list")
 @click.argument("topic")
 @_filter_options
+@_task_option
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
 @pass_app
 def list_pending(
@@ -88,13 +98,14 @@ def list_pending(
     start_ms: int | None,
     end_ms: int | None,
     key: str | None,
+    task: str | None,
     limit: int | None,
 ) -> None:
     """List the pending events of TOPIC, earliest due time first."""
 
     async def show(db: Client) -> int:
         shown = 0
-        events = db.pending(topic, start=start_ms, end=end_ms, key=_key(key))
+        events = db.pending(topic, start=start_ms, end=end_ms, key=_key(key), task=task)
         async for event in events:
             _show(app, topic, event)
             shown += 1
@@ -110,10 +121,21 @@ def list_pending(
 @pending.command()
 @click.argument("topic")
 @_filter_options
+@_task_option
 @pass_app
-def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: str | None) -> None:
+def count(
+    app: App,
+    topic: str,
+    *,
+    start_ms: int | None,
+    end_ms: int | None,
+    key: str | None,
+    task: str | None,
+) -> None:
     """Count the pending events of TOPIC."""
-    number = app.run(lambda db: db.count_pending(topic, start=start_ms, end=end_ms, key=_key(key)))
+    number = app.run(
+        lambda db: db.count_pending(topic, start=start_ms, end=end_ms, key=_key(key), task=task)
+    )
     if app.json:
         app.output.json({"topic": topic, "pending": number})
     else:
@@ -124,6 +146,7 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
 @click.argument("topic")
 @click.argument("message_id", metavar="[ID]", required=False)
 @_filter_options
+@_task_option
 @click.option("--all", "everything", is_flag=True, help="Cancel every pending event of TOPIC.")
 @click.option("--dry-run", is_flag=True, help="Count the matching events without cancelling them.")
 @click.option(
@@ -141,6 +164,7 @@ def cancel(
     start_ms: int | None,
     end_ms: int | None,
     key: str | None,
+    task: str | None,
     everything: bool,
     dry_run: bool,
     queued: bool,
@@ -150,8 +174,8 @@ def cancel(
 ) -> None:
     """Cancel pending events of TOPIC.
 
-    Select one event by ID, or many with --start, --end, --key or --all. On a terminal, the command
-    asks before it cancels more than one event.
+    Select one event by ID, or many with --task, --start, --end, --key or --all. On a terminal, the
+    command asks before it cancels more than one event.
 
     With --queued, a due event is withdrawn from each group that has not started it. If another
     group has, the outcome is "partly cancelled", and the exit code is that of a conflict.
@@ -162,9 +186,9 @@ def cancel(
     retries |= running
     reach: dict[str, Any] = {"queued": queued, "retries": retries, "running": running}
     if message_id is not None:
-        if start_ms is not None or end_ms is not None or everything or dry_run:
+        if start_ms is not None or end_ms is not None or task or everything or dry_run:
             raise click.UsageError(
-                "An ID cannot be combined with --start, --end, --all or --dry-run."
+                "An ID cannot be combined with --task, --start, --end, --all or --dry-run."
             )
         result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key), **reach))
         _report(
@@ -174,9 +198,11 @@ def cancel(
             wanted={"cancelled", "partly_cancelled"} if retries else {"cancelled"},
         )
         return
-    if start_ms is None and end_ms is None and key is None and not everything:
-        raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
-    where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key)}
+    if {start_ms, end_ms, key, task} == {None} and not everything:
+        raise click.UsageError(
+            "No events selected: pass an ID, --task, --start, --end, --key or --all."
+        )
+    where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key), "task": task}
     found = None
     if not (yes or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
         found = app.run(
@@ -365,7 +391,7 @@ def _show(app: App, topic: str, event: StoredEvent) -> None:
         app.output.json(event_as_json(topic, event))
         return
     key = "" if event.key is None else f"  key={bytes_text(event.key)}"
-    payload = bytes_text(event.payload)
+    payload = content_text(event.meta, event.payload)
     app.output.text([f"{format_time(event.schedule_ts)}  {event.message_id}{key}  {payload}"])
 
 

@@ -18,12 +18,14 @@ from chronosdb.client.cli.time_options import cli_bound, tz_option
 from chronosdb.client.cli.values import (
     bytes_fields,
     bytes_text,
+    content_text,
     format_time,
     json_meta,
 )
 from chronosdb.client.replay.options import ORDERS
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.limits import MAX_CREDITS
+from chronosdb.wire.tasks import arguments_of, task_in
 
 _BATCH_EVENTS: Final = 500
 
@@ -182,4 +184,6 @@ def _as_text(by: str, event: ReplayedEvent) -> str:
     if event.key is not None:
         parts.append(f"key={bytes_text(event.key)}")
     parts += [f"{name}={value}" for name, value in json_meta(event.meta).items()]
-    return "  ".join((*parts, bytes_text(event.payload)))
+    is_call = task_in(event.meta) is not None and arguments_of(event.payload) is not None
+    content = content_text(event.meta, event.payload) if is_call else bytes_text(event.payload)
+    return "  ".join((*parts, content))

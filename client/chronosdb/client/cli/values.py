@@ -13,6 +13,7 @@ import click
 from chronosdb.common.arguments import check_setting
 from chronosdb.wire.epoch import format_time as format_time  # noqa: PLC0414 - re-exported
 from chronosdb.wire.event import MetaValue
+from chronosdb.wire.tasks import arguments_of, task_in
 from chronosdb.wire.text import quoted
 from chronosdb.wire.units import format_bytes as format_bytes  # noqa: PLC0414 - re-exported
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
@@ -102,6 +103,19 @@ def bytes_text(value: bytes) -> str:
     except UnicodeDecodeError:
         text = f"base64:{base64.b64encode(value).decode()}"
     return text if len(text) <= _SHOWN_CHARS else f"{text[:_SHOWN_CHARS]}… ({len(value)} bytes)"
+
+
+def content_text(meta: Mapping[str, object], payload: bytes) -> str:
+    """Format an event's payload for a list. A job with a name shows that, and its arguments."""
+    if (task := task_in(meta)) is None:
+        return bytes_text(payload)
+    arguments = arguments_of(payload)
+    return f"{task}  {bytes_text(payload)}" if arguments is None else f"{task}({arguments})"
+
+
+def job_suffix(meta: Mapping[str, object], payload: bytes) -> str:
+    """Return the end of a line that otherwise has no payload: `content_text` if it has a name."""
+    return "" if task_in(meta) is None else f"  {content_text(meta, payload)}"
 
 
 def parse_header(text: str) -> tuple[str, str]:

@@ -34,6 +34,7 @@ from chronosdb.wire.messages.reports import *
 from chronosdb.wire.messages.schedules import *
 from chronosdb.wire.messages.stats import *
 from chronosdb.wire.messages.stories import *
+from chronosdb.wire.messages.tasks import *
 from chronosdb.wire.messages.timeline import *
 from chronosdb.wire.messages.topics import *
 from chronosdb.wire.messages.transactions import *

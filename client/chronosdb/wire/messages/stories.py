@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, ClassVar, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
@@ -267,6 +267,8 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
 
     level = 2
     feature = "withdrawing queued events"
+    #: As in `CancelByTask`.
+    reach: ClassVar[str] = "queued"
 
     start_ms: Millis
     end_ms: Millis
@@ -282,6 +284,7 @@ class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344)
 
     level = 3
     feature = "stopping retries"
+    reach = "retries"
 
 
 class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, tag=641):
@@ -289,6 +292,7 @@ class WithdrawRunningWhere(WithdrawRetriesWhere, frozen=True, array_like=True, t
 
     level = 6
     feature = "stopping running jobs"
+    reach = "running"
 
     #: As in `WithdrawRunning`.
     user: Label = ""

@@ -164,31 +164,6 @@ class OutcomeReader:
             return replace(outcome, key_limited=is_limited)
         return outcome
 
-    async def failures(self, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
-        """Read the newest of these FAILURE records, except those that retention has just deleted."""
-        log = self._leader.history().log
-        newest_first = sorted(set(lsns), reverse=True)
-
-        def read() -> dict[int, FailedAttempt]:
-            found = {}
-            nbytes = 0
-            for lsn in newest_first:
-                if nbytes > _FAILURE_BYTES:
-                    break
-                with suppress(OutOfRange):
-                    record = log.read(lsn)
-                    note = records.read_failure(record)
-                    nbytes = nbytes + len(record.body)
-                    error = note.error or ErrorTrace()
-                    if nbytes > _TRACEBACK_BYTES:
-                        error = replace(error, traceback="")
-                    details = note.reason, *astuple(error), note.counts, note.worker
-                    failed_ms = self._leader.times.to_clock(record.ts_ms)
-                    found[lsn] = FailedAttempt(note.attempt, failed_ms, *details)
-            return found
-
-        return await self._leader.events.in_thread(read) if newest_first else {}
-
     def _stopping(self, group: str, position: int) -> GroupOutcome:
         """Return the outcome of an event that is to stop, and is not settled yet."""
         outcome = self._unsettled(group, position)
@@ -222,6 +197,32 @@ class OutcomeReader:
             if found == position:
                 return GroupOutcome(group, "retrying", attempt, due_ms)
         return GroupOutcome(group, "waiting")
+
+
+async def read_failures(leader: Partition, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
+    """Read the newest of these FAILURE records, except those that retention has just deleted."""
+    log = leader.history().log
+    newest_first = sorted(set(lsns), reverse=True)
+
+    def read() -> dict[int, FailedAttempt]:
+        found = {}
+        nbytes = 0
+        for lsn in newest_first:
+            if nbytes > _FAILURE_BYTES:
+                break
+            with suppress(OutOfRange):
+                record = log.read(lsn)
+                note = records.read_failure(record)
+                nbytes = nbytes + len(record.body)
+                error = note.error or ErrorTrace()
+                if nbytes > _TRACEBACK_BYTES:
+                    error = replace(error, traceback="")
+                details = note.reason, *astuple(error), note.counts, note.worker
+                failed_ms = leader.times.to_clock(record.ts_ms)
+                found[lsn] = FailedAttempt(note.attempt, failed_ms, *details)
+        return found
+
+    return await leader.events.in_thread(read) if newest_first else {}
 
 
 def failure_lsns(marks: Iterable[Mark]) -> list[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -29,8 +30,7 @@ async def by_scan(
         return positions, stop
     due = await leader.events.in_thread(partial(leader.events.reader().fired, [(start, stop)]))
     rows = np.flatnonzero(_is_wanted(leader, due, wanted))
-    if wanted.key is not None:
-        rows = rows[await pending.has_key(leader, due.offsets[rows], wanted.key)]
+    rows = rows[await pending.matches(leader, due.offsets[rows], wanted)]
     positions.add_many(rows + start)
     return positions, start + due.size
 
@@ -52,7 +52,9 @@ async def by_key(
         read = partial(leader.events.reader().fired, [(at, at + 1) for at in own])
         if (due := await leader.events.bulk.in_thread(read)).size < len(own):
             return None
-        positions.add_many(np.array(own, np.int64)[_is_wanted(leader, due, wanted)])
+        # Their keys have been compared already.
+        has_name = await pending.matches(leader, due.offsets, replace(wanted, key=None))
+        positions.add_many(np.array(own, np.int64)[_is_wanted(leader, due, wanted) & has_name])
     return positions
 
 

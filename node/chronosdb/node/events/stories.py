@@ -28,6 +28,7 @@ from chronosdb.node.events.outcomes import (
     OutcomeReader,
     failure_lsns,
     next_retries,
+    read_failures,
     settled_state,
 )
 from chronosdb.node.groups.consumers import Consumers
@@ -125,7 +126,7 @@ class Stories:
                 outcome = replace(outcome, letter_state=letter_state, paused=name in paused)
                 told.append((outcome, lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.outcomes.withdrawn
-        outcomes = await _with_attempts(leader, await _explained(reader, told), trails, marked)
+        outcomes = await _with_attempts(leader, await _explained(leader, told), trails, marked)
         fired_ms = leader.times.to_clock(firing.fired_ms)
         return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
 
@@ -221,7 +222,7 @@ class Stories:
             memoryview(columns[1::3].tobytes()),
             leader.times.column_to_clock(columns[2::3].tobytes()),
             memoryview(encode_batch(rows)) if rows else empty,
-            await _explained(reader, told),
+            await _explained(leader, told),
             positions[len(events)] if len(events) < len(positions) else None,
         )
 
@@ -304,10 +305,10 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
 
 
 async def _explained(
-    reader: OutcomeReader, told: Collection[tuple[m.GroupOutcome, list[int]]]
+    leader: Partition, told: Collection[tuple[m.GroupOutcome, list[int]]]
 ) -> list[m.GroupOutcome]:
     """Add to each outcome the failures at the LSNs that come with it."""
-    failures = await reader.failures(lsn for _, lsns in told for lsn in lsns)
+    failures = await read_failures(leader, (lsn for _, lsns in told for lsn in lsns))
     return [
         replace(outcome, failures=[failures[lsn] for lsn in lsns if lsn in failures])
         for outcome, lsns in told

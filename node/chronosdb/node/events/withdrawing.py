@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby, starmap
-from typing import Final
+from typing import Final, TypeAlias
 
 import numpy as np
 import trio
@@ -33,10 +33,14 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.routing import Outcome, is_named_by
 
+_Where: TypeAlias = m.WithdrawWhere | m.CancelByTask
+
 #: The positions that one request examines, times the number of groups: this bounds its record.
 _PAGE_POSITIONS: Final = 8192
 #: The runs of positions, or the retries, that one step withdraws, times the number of groups.
 _STEP_RUNS: Final = 768
+#: Among retries, a further run costs as much as this many positions.
+_RUN_POSITIONS: Final = 4
 #: How long a stop waits for dead letters that were already being stored, and how often it looks.
 _LETTERS_S: Final = 2.0
 _LETTERS_POLL_S: Final = 0.02
@@ -66,7 +70,9 @@ class Withdrawer:
                 await holders.take_back()
                 for name in leader.lending():  # No transaction of an erased event may commit.
                     await self._tell_parent(leader, name, positions, EraseLoans)
-                plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
+                plan = leader.withdrawals.plan_erasure(
+                    positions, kafka_groups(self._broker, leader)
+                )
                 await leader.withdrawals.write(_checked(leader, plan))
 
     async def _tell_parent(
@@ -227,10 +233,11 @@ class Withdrawer:
                     found.add(position, position + 1)
         return found
 
-    async def withdraw_where(self, leader: Partition, request: m.WithdrawWhere) -> m.WithdrawnWhere:
+    async def withdraw_where(self, leader: Partition, request: _Where) -> m.WithdrawnWhere:
         """Cancel or withdraw a page of the events in a range of due times."""
-        wanted = pending.Range(request.start_ms, request.end_ms, request.key)
-        if request.after is None or not request.after[0]:
+        task = request.task if isinstance(request, m.CancelByTask) else None
+        wanted = pending.Range(request.start_ms, request.end_ms, request.key, task)
+        if request.after is None or not request.after[0] or request.reach == "pending":
             return await self._cancel_pending(leader, request, wanted)
         # The pending events came first, so one that fires meanwhile is found here.
         start = id_history.first_unsettled(leader, request.after[1])
@@ -242,8 +249,8 @@ class Withdrawer:
         if positions is None:
             positions, stop = await selecting.by_scan(leader, wanted, start, min(start + size, end))
         count = 0
-        retries = isinstance(request, m.WithdrawRetriesWhere)
-        user = request.user if isinstance(request, m.WithdrawRunningWhere) else None
+        retries = request.reach in {"retries", "running"}
+        user = _stopping_user(request)
         for step in _steps(leader, positions, each_position=retries):
             await leader.give_way()
             try:
@@ -260,7 +267,7 @@ class Withdrawer:
         return m.WithdrawnWhere(NO_REQUEST, count, (True, stop, end) if stop < end else None)
 
     async def _cancel_pending(
-        self, leader: Partition, request: m.WithdrawWhere, wanted: pending.Range
+        self, leader: Partition, request: _Where, wanted: pending.Range
     ) -> m.WithdrawnWhere:
         after = request.after and request.after[1:]
         count, place, has_id = await pending.cancel(
@@ -271,7 +278,7 @@ class Withdrawer:
             dry_run=request.dry_run,
             cancel_id=request.cancel_id,
         )
-        if leader.events.lacks_key(wanted.key):
+        if leader.events.lacks_key(wanted.key) or (place is None and request.reach == "pending"):
             return m.WithdrawnWhere(NO_REQUEST, count, None, leader.now_ms, has_id)
         following = (True, 0, leader.end_position) if place is None else (False, *place)
         return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
@@ -310,7 +317,7 @@ class Withdrawer:
             plan = self._plan(leader, positions, successors, retries, spares_unknown=spares_unknown)
             if stopped_by is not None:
                 plan.user = stopped_by
-                for name in sorted(leader.groups.keys() - self._kafka_groups(leader)):
+                for name in sorted(leader.groups.keys() - kafka_groups(self._broker, leader)):
                     leader.withdrawals.stop_running(plan, name, _own(name, positions, successors))
             _checked(leader, plan)
             if dry_run:
@@ -345,7 +352,7 @@ class Withdrawer:
         spares_unknown: bool,
     ) -> Plan:
         withdrawals = leader.withdrawals
-        kafka = self._kafka_groups(leader)
+        kafka = kafka_groups(self._broker, leader)
         ack_timeout_ms = self._ack_timeouts(leader)
         unknown = {
             name
@@ -368,8 +375,17 @@ class Withdrawer:
         own = {info.group: policy.overridden(info.controls) for info in self._broker.groups(topic)}
         return lambda name: own.get(name, policy).ack_timeout_ms
 
-    def _kafka_groups(self, leader: Partition) -> set[str]:
-        return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
+
+def kafka_groups(broker: Broker, leader: Partition) -> set[str]:
+    """Return the names of the Kafka groups of a partition's topic."""
+    return {one.group for one in broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
+
+
+def _stopping_user(request: _Where) -> str | None:
+    """Return who has asked for it, if a request also stops running attempts."""
+    if isinstance(request, m.WithdrawRunningWhere | m.CancelByTask) and request.reach == "running":
+        return request.user
+    return None
 
 
 def _own(name: str, positions: RunSet, successors: Mapping[str, int]) -> RunSet:
@@ -437,8 +453,8 @@ def _steps(leader: Partition, positions: RunSet, *, each_position: bool) -> Iter
     for start, stop in positions:
         for first in range(start, stop, size if each_position else stop - start):
             end = min(first + size, stop) if each_position else stop
-            added = end - first if each_position else 1
-            if cost + added > size:
+            added = end - first + _RUN_POSITIONS if each_position else 1
+            if step and cost + added > size:
                 yield step
                 step = RunSet()
                 cost = 0

@@ -25,9 +25,11 @@ from chronosdb.node.partition.views.timer_index import Portion
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.changes import CancelManyProposal
 from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.heavy_work import STEP_BYTES
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
+from chronosdb.wire.tasks import task_of
 
 T = TypeVar("T")
 
@@ -37,15 +39,19 @@ _STEP_MAX: Final = 16_384
 #: How often a read of timers is tried. It is repeated if a newer checkpoint ended during it,
 #: because that could hide events that were published meanwhile.
 _ATTEMPTS: Final = 3
+#: The events whose names one step compares, and the steps of one page of a selection by name.
+_STEP_NAMES: Final = 2048
+_PAGE_STEPS: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """A filter for pending events: due in [start_ms, end_ms), optionally with a given key."""
+    """A filter for pending events: due in [start_ms, end_ms), optionally of one key and name."""
 
     start_ms: int
     end_ms: int
     key: bytes | None = None
+    task: str | None = None
 
     @property
     def is_unbounded(self) -> bool:
@@ -66,6 +72,8 @@ async def page(
 ) -> Page:
     """Return up to `limit` pending events after the (schedule_ts, offset) pair `after`.
 
+    A page of a selection by name also ends when enough events were examined, and may be empty.
+
     Raises:
         CorruptRecord: an event is corrupt on disk.
     """
@@ -79,6 +87,8 @@ async def page(
     scan = await _KeyScan.of(partition, wanted, after, missing) or _Scan(
         partition, start, wanted.end_ms, max(_STEP_MIN, missing + missing // 4)
     )
+    if wanted.task is not None:
+        return await _page_by_name(partition, scan, wanted, limit)
     while missing > 0 and (due := await scan.next()) is not None:
         rows = await _with_key(partition, due, wanted.key)
         found.append(Due(rows.due_ms[:missing], rows.offsets[:missing]))
@@ -90,8 +100,30 @@ async def page(
     return Page(rows, (int(rows.due_ms[-1]), int(rows.offsets[-1])))
 
 
+async def _page_by_name(
+    partition: Partition, scan: _Scan | _KeyScan, wanted: Range, limit: int
+) -> Page:
+    found: list[Due] = []
+    size = 0
+    examined = 0
+    while (due := await scan.next()) is not None:
+        while due.size:
+            step = max(1, min(_STEP_NAMES, STEP_BYTES // partition.events.event_bytes))
+            some = due.where(slice(step))
+            due = due.where(slice(step, None))
+            found.append(some.where(await matches(partition, some.offsets, wanted)))
+            size += found[-1].size
+            if size > limit:
+                rows = joined(found).where(slice(limit))
+                return Page(rows, rows.mark(-1))
+            if (examined := examined + some.size) >= _PAGE_STEPS * step:
+                return Page(joined(found), some.mark(-1))
+    return Page(joined(found), None)
+
+
 async def count(partition: Partition, wanted: Range) -> int:
-    """Count the pending events that match a filter."""
+    """Count the pending events that match a filter without a name."""
+    assert wanted.task is None
     if partition.events.lacks_key(wanted.key):
         return 0
     if wanted.key is None and wanted.is_unbounded:
@@ -199,6 +231,8 @@ async def _repeats_key(partition: Partition, wanted: Range) -> bool:
 
     The cancel must then be recorded for those too, so that undoing the earlier one skips them.
     """
+    if wanted.task is not None:
+        return False
     if wanted.key is None or not wanted.is_unbounded or not len(partition.timers.cancelled):
         return False
     found = await partition.events.with_key(wanted.key)
@@ -290,6 +324,31 @@ def _current(timers: Timers, published: Due) -> Due:
 async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:
     """Filter events by `key`, if one is given."""
     return due if key is None else due.where(await has_key(partition, due.offsets, key))
+
+
+async def matches(partition: Partition, offsets: Int64s, wanted: Range) -> Bools:
+    """Tell for each of the events at `offsets` whether it has the wanted key and name, if any."""
+    if wanted.key is None:
+        mask = np.ones(len(offsets), dtype=np.bool_)
+    else:
+        mask = await has_key(partition, offsets, wanted.key)
+    if wanted.task is not None:
+        rows = np.flatnonzero(mask)
+        for at in range(0, len(rows), _STEP_NAMES):
+            some = rows[at : at + _STEP_NAMES]
+            mask[some] = await _has_name(partition, offsets[some], wanted.task)
+    return mask
+
+
+async def _has_name(partition: Partition, offsets: Int64s, task: str) -> list[bool]:
+    found: list[bool] = []
+
+    def compare(_first: int, events: EventPage) -> None:
+        headers = map(events.batch.meta, range(events.batch.count))
+        found.extend(task_of(one) == task for one in headers)
+
+    await partition.events.bulk.visit(offsets, compare)
+    return found
 
 
 async def has_key(partition: Partition, offsets: Int64s, key: bytes) -> Bools:

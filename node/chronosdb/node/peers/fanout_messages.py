@@ -34,6 +34,7 @@ from chronosdb.node.peers.stateless_messages import (
     StatelessRequest,
     StatelessResponse,
 )
+from chronosdb.node.peers.task_messages import ReadResults, RescheduleByTask, TallyTasks
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
@@ -566,6 +567,9 @@ _ROUTED: Final = (
     RelayEffects,
     RetryLetters,
     RescheduleWhere,
+    RescheduleByTask,
+    ReadResults,
+    TallyTasks,
 )
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (

@@ -10,7 +10,14 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
 from chronosdb.node.api.kafka.producing import Sequenced
 from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
-from chronosdb.node.api.operations.leaders import ChangeAt, ListLastLetters, RescheduleWhere
+from chronosdb.node.api.operations.leaders import (
+    ChangeAt,
+    ListLastLetters,
+    ReadResults,
+    RescheduleByTask,
+    RescheduleWhere,
+    TallyTasks,
+)
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases, WatchLeases
 from chronosdb.wire import messages as m
@@ -33,6 +40,12 @@ CALLS = {
     "cancel": ("change topic", ("t", 0, b"a")),
     "reschedule": ("change topic", ("t", 0, b"a", 1)),
     "reschedule_where": ("change topic", (RescheduleWhere("t", 0, 0, 1, None, None, 1, 1),)),
+    "reschedule_by_task": (
+        "change topic",
+        (RescheduleByTask("t", 0, 0, 1, None, None, 1, 1, "a"),),
+    ),
+    "read_results": ("read topic", (ReadResults("t", 0, []),)),
+    "tally_tasks": ("read topic", (TallyTasks("t", 0, 0, 1, False),)),
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "count_partitions": ("describe topic", ("t",)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),

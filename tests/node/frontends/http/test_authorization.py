@@ -79,6 +79,7 @@ NEEDS = {
     "delete_group": ("administer group", None),
     "list_dead_letters": ("read topic", None),
     "list_causes": ("read topic", None),
+    "list_tasks": ("read topic", None),
     "retry_dead_letters": ("read topic, change topic, publish topic", {"all": True}),
     "purge_dead_letters": ("read topic, change topic", {"all": True}),
     "list_schedules": ("read session", None),

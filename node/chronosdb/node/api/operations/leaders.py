@@ -15,18 +15,36 @@ from chronosdb.node.api.operations import groups, pending, stories
 from chronosdb.node.broker.router import Routable
 from chronosdb.node.peers.fanout_messages import ListLastLetters
 from chronosdb.node.peers.stateless_messages import ChangeAction, ChangeAt, RescheduleWhere
+from chronosdb.node.peers.task_messages import (
+    MAX_RESULTS,
+    MAX_TALLY_EVENTS,
+    JobOutcome,
+    ReadResults,
+    RescheduleByTask,
+    Tallies,
+    Tally,
+    TallyTasks,
+)
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_LABEL_CHARS
 
-# Three requests are not in the client protocol, and front ends may not import `peers`.
+# Some requests are not in the client protocol, and front ends may not import `peers`.
 __all__ = [
     "LEADER_REQUESTS",
+    "MAX_RESULTS",
+    "MAX_TALLY_EVENTS",
     "ChangeAction",
     "ChangeAt",
+    "JobOutcome",
     "LeaderOperations",
     "ListLastLetters",
+    "ReadResults",
+    "RescheduleByTask",
     "RescheduleWhere",
+    "Tallies",
+    "Tally",
+    "TallyTasks",
 ]
 
 R = TypeVar("R", bound=m.Message)
@@ -40,7 +58,9 @@ class LeaderOperations(BaseSession):
     async def on_leader(self, request: Routable[R]) -> R:
         """Validate, authorize and run a request. If another node leads, see `forwards`."""
         message = cast("m.Call[Any]", request)
-        if isinstance(message, m.WithdrawRunning | m.WithdrawRunningWhere | ChangeAt):
+        if isinstance(
+            message, m.WithdrawRunning | m.WithdrawRunningWhere | m.CancelByTask | ChangeAt
+        ):
             message = replace(message, user=self.principal.name[:MAX_LABEL_CHARS])
             request = cast("Routable[R]", message)
         declared = LEADER_REQUESTS[type(message)]

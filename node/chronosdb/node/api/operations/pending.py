@@ -15,10 +15,12 @@ from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleWhere
+from chronosdb.node.peers.task_messages import RescheduleByTask
 from chronosdb.node.runtime.future import Future
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.limits import MAX_PAGE_ROWS
 
 requests: Final = LeaderRequests()
 
@@ -28,17 +30,29 @@ _PAGE_BYTES: Final = 4 * 1024 * 1024
 _STEP_MOVES: Final = 64
 
 
-@requests.declare("list_pending", m.ListPending, Action.READ, SCAN)
-async def _list(_: Backend, leader: Partition, request: m.ListPending) -> m.PendingPage:
+async def _list(
+    _: Backend, leader: Partition, request: m.ListPending | m.ListByTask
+) -> m.PendingPage:
     return await _read_page(
         leader, await _select(leader, request, request.page_bytes), request.page_bytes
     )
+
+
+requests.declare("list_pending", m.ListPending, Action.READ, SCAN)(_list)
+requests.declare("list_by_task", m.ListByTask, Action.READ, SCAN)(_list)
 
 
 @requests.declare("count_pending", m.CountPending, Action.READ, SCAN)
 async def _count(_: Backend, leader: Partition, request: m.CountPending) -> m.Counted:
     wanted = pending.Range(request.start_ms, request.end_ms, request.key)
     return m.Counted(NO_REQUEST, await pending.count(leader, wanted))
+
+
+@requests.declare("count_by_task", m.CountByTask, Action.READ, SCAN)
+async def _count_by_task(_: Backend, leader: Partition, request: m.CountByTask) -> m.CountedByTask:
+    wanted = pending.Range(request.start_ms, request.end_ms, request.key, request.task)
+    page = await pending.page(leader, wanted, request.after, MAX_PAGE_ROWS)
+    return m.CountedByTask(NO_REQUEST, page.rows.size, page.next)
 
 
 @requests.declare("cancel_where", m.CancelWhere, Action.CHANGE, SCAN, audited=True)
@@ -76,6 +90,7 @@ async def _restore(backend: Backend, leader: Partition, request: m.RestoreCancel
     return await backend.restorer.restore(leader, request)
 
 
+@requests.declare("reschedule_by_task", RescheduleByTask, Action.CHANGE, SCAN, audited=True)
 @requests.declare("reschedule_where", RescheduleWhere, Action.CHANGE, SCAN, audited=True)
 async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -> RescheduledWhere:
     """Move a page's events, skipping those whose expiry or topic does not allow the new time."""
@@ -97,11 +112,12 @@ async def _reschedule(_: Backend, leader: Partition, request: RescheduleWhere) -
 
 
 async def _select(
-    leader: Partition, request: m.ListPending | RescheduleWhere, page_bytes: int
+    leader: Partition, request: m.ListPending | m.ListByTask | RescheduleWhere, page_bytes: int
 ) -> Page:
-    wanted = pending.Range(request.start_ms, request.end_ms, request.key)
+    task = request.task if isinstance(request, m.ListByTask | RescheduleByTask) else None
+    wanted = pending.Range(request.start_ms, request.end_ms, request.key, task)
     limit = request.limit
-    if request.key is not None:  # Comparing keys reads the events, so take only those that fit.
+    if request.key or task:  # Comparing them reads the events, so take only those that fit.
         limit = min(limit, 1 + _page_size(page_bytes) // leader.events.event_bytes)
     return await pending.page(leader, wanted, request.after, limit)
 

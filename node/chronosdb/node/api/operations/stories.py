@@ -10,11 +10,15 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import LeaderRequests
 from chronosdb.node.broker.router import CLIENT, SCAN, await_callback_in_time
+from chronosdb.node.events.finished import read_results
+from chronosdb.node.events.tallying import tally
+from chronosdb.node.events.withdrawing import kafka_groups
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import ChangeAt
+from chronosdb.node.peers.task_messages import ReadResults, Results, Tallies, TallyTasks
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.routing import Outcome
@@ -110,6 +114,23 @@ async def _ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
         return ()
     stored, row, _ = await leader.events.one(offset)
     return stored.batch.message_id(row), as_published(stored.batch, row)[1].message_id
+
+
+@requests.declare("read_results", ReadResults, Action.READ, SCAN, gated=True)
+async def _results(backend: Backend, leader: Partition, request: ReadResults) -> Results:
+    return await read_results(leader, request.positions, kafka_groups(backend.broker, leader))
+
+
+@requests.declare("tally_tasks", TallyTasks, Action.READ, SCAN, gated=True)
+async def _tally(backend: Backend, leader: Partition, request: TallyTasks) -> Tallies:
+    return await tally(leader, request, kafka_groups(backend.broker, leader))
+
+
+@requests.declare("cancel_by_task", m.CancelByTask, Action.CHANGE, SCAN, audited=True, gated=True)
+async def _cancel_by_task(
+    backend: Backend, leader: Partition, request: m.CancelByTask
+) -> m.WithdrawnWhere:
+    return await backend.withdrawer.withdraw_where(leader, request)
 
 
 @requests.declare(

@@ -14,6 +14,7 @@ _UNTIL: Final = (
     "Whether `replace` or `if_pending` applies to an earlier event until it is due, which is the"
     " default, or until a handler has started it."
 )
+_FAILED_SINCE: Final = "Only the events that failed at or after this time."
 #: The values of the text fields of responses.
 CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "state": STATES,
@@ -93,6 +94,28 @@ _SELECTIONS: Final = {
     "next": "The `cursor` with which to continue; null at the end.",
     "skipped": "The number of matching items that could not be changed.",
     "start": "The start of the range, inclusive.",
+}
+_TASKS: Final = {
+    "arguments": "The start of a Celery or Django task's arguments, as text.",
+    "task": "The job's name, which is its header `task`.",
+    "tasks": "One row for each name.",
+    "ReplayQuery.outcome": "Only the events with this outcome.",
+    "ReplayQuery.outcomes": "Whether to add each event's `outcome` and `reason`.",
+    "ReplayedEvent.outcome": "What has become of the event, in the group that needs attention most.",
+    "ReplayedEvent.reason": "The start of the reason for its last failure in that group.",
+    "TaskQuery.since": "The earliest fire time to count. The default is a day ago.",
+    "TaskQuery.sample": "About how many of the newest events to examine at most.",
+    "TaskRuns.runs": "The number of events that have fired.",
+    "TaskRuns.outcomes": "Their number for each outcome.",
+    "TaskRuns.mean_ms": "The mean duration of their attempts; null if none is known.",
+    "TaskRuns.max_ms": "The longest of those durations.",
+    "TaskTable.since_ts": "The start of the period that is counted, in epoch ms.",
+    "TaskTable.until_ts": "Its end, in epoch ms.",
+    "TaskTable.more": "Whether older events of the requested period may have been left out.",
+    "TaskTable.uncounted": "The number of events that are in no row.",
+    "LetterQuery.since": _FAILED_SINCE,
+    "CauseQuery.since": _FAILED_SINCE,
+    "LetterSelection.since": _FAILED_SINCE,
 }
 _CONSUMING: Final = {
     "attempt": "The number of this delivery to the group, from 1.",
@@ -425,6 +448,7 @@ _ERRORS: Final = {
 DESCRIPTIONS: Final = (
     _EVENTS
     | _SELECTIONS
+    | _TASKS
     | _CONSUMING
     | _CONTROLS
     | _STORIES

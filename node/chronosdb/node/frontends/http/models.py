@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
-from collections.abc import Sequence
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -16,6 +15,7 @@ from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import check_key, check_payload
 from chronosdb.wire.meta import decode_meta, encode_meta
+from chronosdb.wire.tasks import arguments_of, task_of
 from chronosdb.wire.text import text_id
 from chronosdb.wire.times import is_now, parse_time_ms
 
@@ -42,7 +42,15 @@ Contains: TypeAlias = Annotated[
     str,
     Meta(
         max_length=256,
-        description="Text that the id, key, headers or payload must contain, in any ASCII case.",
+        description="Text that the id, key, headers or payload must contain, in any case.",
+    ),
+]
+Task: TypeAlias = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=limits.MAX_TASK_CHARS,
+        description="The job's name: the exact value of its header `task`.",
     ),
 ]
 
@@ -118,6 +126,12 @@ class TimeRange(Keyed, kw_only=True):
         )
 
 
+class EventFilter(TimeRange, kw_only=True):
+    """A filter for the events due in [start, end), optionally of one key and one job's name."""
+
+    task: Task | None = None
+
+
 class Content(Output, kw_only=True):
     """A stored key, headers and payload. A value that is not UTF-8 is given in base64."""
 
@@ -129,8 +143,8 @@ class Content(Output, kw_only=True):
     meta: Headers
 
 
-class Event(Content):
-    """A stored event. `state` is "pending", "fired" or "cancelled". Times are epoch ms."""
+class BareEvent(Content):
+    """The part of an `Event` that a delivery has too, which does not describe its job."""
 
     message_id: str
     state: str
@@ -139,6 +153,13 @@ class Event(Content):
     schedule_ts: int
     published_ts: int
     expires_ts: int | None
+
+
+class Event(BareEvent, kw_only=True):
+    """A stored event. `state` is "pending", "fired" or "cancelled". Times are epoch ms."""
+
+    task: str | UnsetType = UNSET
+    arguments: str | UnsetType = UNSET
 
 
 class EventPage(Output):
@@ -195,17 +216,6 @@ def due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | None:
     return None if is_now(at) else time_ms("at", at, now_ms)
 
 
-def rows_with(batch: EventBatch, text: str) -> Sequence[int]:
-    """Return the rows of a batch that match a `Contains` filter. Every event contains ""."""
-    if not text:
-        return range(batch.count)
-    wanted = text.encode().lower()
-    if wanted not in bytes(batch.blob).lower():
-        return ()
-    parts = batch.message_id, batch.key, batch.meta, batch.payload
-    return [i for i in range(batch.count) if any(wanted in (of(i) or b"").lower() for of in parts)]
-
-
 def content_fields(
     key: bytes | None, meta: bytes, payload: bytes, max_payload: int = limits.MAX_PAYLOAD_BYTES
 ) -> dict[str, Any]:
@@ -224,7 +234,7 @@ def event_fields(
     max_payload: int = limits.MAX_PAYLOAD_BYTES,
     meta: bytes | None = None,
 ) -> dict[str, Any]:
-    """Return the fields of an `Event` that a batch holds. `meta` replaces the stored headers."""
+    """Return the fields of a `BareEvent` that a batch holds. `meta` replaces the stored headers."""
     meta = batch.meta(i) if meta is None else meta
     return content_fields(batch.key(i), meta, batch.payload(i), max_payload) | {
         "message_id": text_id(batch.message_id(i)),
@@ -233,8 +243,24 @@ def event_fields(
     }
 
 
+def listed_fields(
+    batch: EventBatch, i: int, max_payload: int, meta: bytes | None = None
+) -> dict[str, Any]:
+    """Do as `event_fields`, for an `Event`."""
+    meta = batch.meta(i) if meta is None else meta
+    return event_fields(batch, i, max_payload, meta) | job_fields(meta, batch.payload(i))
+
+
+def job_fields(meta: bytes, payload: bytes) -> dict[str, Any]:
+    """Return the fields `task` and `arguments`, as far as there are any."""
+    if (task := task_of(meta)) is None:
+        return {}
+    arguments = arguments_of(payload)
+    return {"task": task, "arguments": UNSET if arguments is None else arguments}
+
+
 def column_fields(page: m.PendingPage | m.GroupEventsPage | m.Deliver, i: int) -> dict[str, Any]:
-    """Return the fields of an `Event` that a message holds beside its batch."""
+    """Return the fields of a `BareEvent` that a message holds beside its batch."""
     return {"offset": page.offsets.cast("q")[i], "published_ts": page.published.cast("q")[i]}
 
 

@@ -102,7 +102,7 @@ def _document_fields(owner: str, schema: dict[str, Any]) -> None:
                 schema.setdefault("required", []).append(name)
         if (
             not is_input
-            and "$ref" not in field
+            and not field.keys() & {"$ref", "enum"}
             and (choices := CHOICES.get(f"{owner}.{name}", CHOICES.get(name)))
         ):
             next(one for one in options if one["type"] == "string")["enum"] = list(choices)
@@ -143,8 +143,9 @@ def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
             parameters.append(
                 {"name": name, "in": "path", "required": True, "schema": schemas.of(kind)}
             )
+    owner = getattr(endpoint.parameters.get("query"), "__name__", "")
     for parameter in parameters:
-        parameter["description"] = _description("", parameter["name"], parameter["schema"])
+        parameter["description"] = _description(owner, parameter["name"], parameter["schema"])
     return operation
 
 

@@ -45,7 +45,16 @@ _UNANSWERED: Final = 65_536
 _TIGHT_INFLIGHT_BYTES: Final = 256 * 1024
 #: Requests whose responses carry stored data, and so wait for room in the node's output budget.
 _BULK: Final = frozenset(
-    {m.Get, m.GetMany, m.ListPending, m.ListDeadLetters, m.ListSchedules, m.ReadLog, m.ReadMetadata}
+    {
+        m.Get,
+        m.GetMany,
+        m.ListPending,
+        m.ListByTask,
+        m.ListDeadLetters,
+        m.ListSchedules,
+        m.ReadLog,
+        m.ReadMetadata,
+    }
 )
 #: The time a client gets to read the remaining output when its connection closes.
 _CLOSE_TIMEOUT_S: Final = 5.0

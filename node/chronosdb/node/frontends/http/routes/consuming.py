@@ -24,8 +24,8 @@ from chronosdb.node.api.operations.stateless import (
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
+    BareEvent,
     Duration,
-    Event,
     Input,
     Name,
     Output,
@@ -89,7 +89,7 @@ class Departure(Input):
     received: _Number
 
 
-class Delivery(Event):
+class Delivery(BareEvent):
     """A leased event. It is delivered again unless `receipt` is acked within `lease_ms`."""
 
     receipt: str

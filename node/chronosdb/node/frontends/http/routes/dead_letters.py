@@ -27,12 +27,13 @@ from chronosdb.node.frontends.http.models import (
     MessageId,
     Name,
     Output,
+    Task,
     Time,
-    event_fields,
-    rows_with,
+    listed_fields,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
@@ -50,17 +51,20 @@ _CAUSES_MAX: Final = 100
 
 
 class LetterFilter(Input):
-    """The group that failed, the exact reason or cause, and a time before which it failed."""
+    """The group that failed, the exact reason or cause, the job's name, and when it failed."""
 
     group: Name | None = None
     reason: str | None = None
     cause: str | None = None
     before: Time | None = None
+    since: Time | None = None
+    task: Task | None = None
 
     def selection(self, now_ms: int, ids: frozenset[str] | None = None) -> Selection:
         """Return the filter as a selection."""
         before_ms = time_ms("before", self.before, now_ms, bound=True)
-        return Selection(ids, self.group, self.reason, before_ms, self.cause)
+        since_ms = time_ms("since", self.since, now_ms, bound=True)
+        return Selection(ids, self.group, self.reason, before_ms, self.cause, self.task, since_ms)
 
 
 class LetterQuery(LetterFilter):
@@ -88,10 +92,18 @@ class LetterSelection(LetterFilter):
     cursor: Cursor = ""
 
     def __post_init__(self) -> None:
-        criteria = {self.ids, self.group, self.reason, self.cause, self.before}
+        criteria = {
+            self.ids,
+            self.group,
+            self.reason,
+            self.cause,
+            self.before,
+            self.since,
+            self.task,
+        }
         if not (self.all or self.dry_run) and criteria == {None}:
             raise InvalidArgument(
-                'give ids, group, reason, cause or before, or "all": true for every dead letter'
+                'give ids, task, since, group, reason, cause or before, or "all": true for every dead letter'
             )
 
 
@@ -186,7 +198,7 @@ async def _list(
             page = await _read(call, topic, partition, position, rows)
         chunk = Chunk[int, T](deque(), page.next)
         letters = wanted.of(page)
-        with_text = set(rows_with(letters[0].batch, query.contains) if letters else ())
+        with_text = set(await matching_rows(letters[0].batch, query.contains) if letters else ())
         for letter in letters:
             if letter.row not in with_text:
                 continue
@@ -292,7 +304,7 @@ async def _read(
 
 def _converted(letter: Letter, partition: int, max_payload: int) -> DeadLetter:
     return DeadLetter(
-        **event_fields(letter.batch, letter.row, max_payload, letter.meta),
+        **listed_fields(letter.batch, letter.row, max_payload, letter.meta),
         state="fired",
         partition=partition,
         offset=letter.offset,

@@ -23,7 +23,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     Time,
     due_ms,
-    event_fields,
+    listed_fields,
 )
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
@@ -201,7 +201,7 @@ def reply_fields(
     """Return the fields of the `Event` that a lookup found. Raises NotFound."""
     if not reply.state:
         raise _unknown(topic, message_id)
-    return event_fields(EventBatch(reply.batch), 0, max_payload) | {
+    return listed_fields(EventBatch(reply.batch), 0, max_payload) | {
         "state": reply.state,
         "partition": partition,
         "offset": reply.offset,

@@ -15,7 +15,7 @@ from msgspec.structs import asdict
 from chronosdb.common import bulk
 from chronosdb.common.bulk import CancelPeriod, Overdue, PendingFilter, check_cancel_id
 from chronosdb.node.api.access import Action
-from chronosdb.node.api.operations.leaders import RescheduleWhere
+from chronosdb.node.api.operations.leaders import RescheduleByTask, RescheduleWhere
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -24,6 +24,7 @@ from chronosdb.node.frontends.http.models import (
     Cursor,
     Duration,
     Event,
+    EventFilter,
     EventPage,
     Limit,
     MaxPayload,
@@ -32,12 +33,12 @@ from chronosdb.node.frontends.http.models import (
     Time,
     TimeRange,
     column_fields,
-    event_fields,
-    rows_with,
+    listed_fields,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
+from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
@@ -53,7 +54,7 @@ _RESTORING: Final = Listing[ReplayPlace](ReplayPlace)
 _MOVES_PER_PAGE: Final = 256
 
 
-class PendingQuery(TimeRange):
+class PendingQuery(EventFilter):
     """A filter, and the page to return."""
 
     contains: Contains = ""
@@ -62,16 +63,19 @@ class PendingQuery(TimeRange):
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
 
 
-class Selection(TimeRange):
-    """The pending events due in [start, end), optionally of one key. Without a filter, set `all`."""
+class Selection(EventFilter):
+    """The pending events due in [start, end), of one key and name if given. Otherwise set `all`."""
 
     all: bool = False
     dry_run: bool = False
     cursor: Cursor = ""
 
     def __post_init__(self) -> None:
-        if not (self.all or self.dry_run) and {self.start, self.end, self.raw_key()} == {None}:
-            raise InvalidArgument('give start, end or key, or "all": true for every pending event')
+        criteria = {self.start, self.end, self.raw_key(), self.task}
+        if not (self.all or self.dry_run) and criteria == {None}:
+            raise InvalidArgument(
+                'give task, start, end or key, or "all": true for every pending event'
+            )
 
 
 class BulkCancellation(Selection):
@@ -147,24 +151,22 @@ class Count(Output):
 async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)
-    criteria = _filter(call, topic, query).criteria
+    wanted = _filter(call, topic, query)
     rows, nbytes = search_share(partitions) if query.contains else share(query.limit, partitions)
 
     async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
-        page = await call.session.on_leader(
-            m.ListPending(0, topic, partition, *criteria, after, limit=rows, page_bytes=nbytes)
-        )
+        page = await call.session.on_leader(wanted.listing(partition, after, rows, nbytes))
         chunk = Chunk[Place, Event](deque(), page.next)
         if not page.batch:
             return chunk
         batch = EventBatch(page.batch)
 
         def event(i: int) -> Event:
-            fields = event_fields(batch, i, query.max_payload) | column_fields(page, i)
+            fields = listed_fields(batch, i, query.max_payload) | column_fields(page, i)
             return Event(**fields, state="pending", partition=partition)
 
         offsets = page.offsets.cast("q")
-        for i in rows_with(batch, query.contains):
+        for i in await matching_rows(batch, query.contains):
             place = batch.due[i], offsets[i]
             chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
         return chunk
@@ -176,13 +178,16 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
 
 
 @routes.get("/topics/{topic}/count")
-async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
+async def count_events(call: Call, topic: Name, query: EventFilter) -> Count:
     """Count the pending events due in [start, end)."""
     partitions = await call.partitions(Action.READ, topic)
-    criteria = _filter(call, topic, query).criteria
+    wanted = _filter(call, topic, query)
 
     async def count(partition: int) -> int:
-        return (await call.session.on_leader(m.CountPending(0, topic, partition, *criteria))).count
+        if wanted.task is not None:
+            return await bulk.count_by_task(call.session.on_leader, wanted, partition)
+        request = m.CountPending(0, topic, partition, *wanted.criteria)
+        return (await call.session.on_leader(request)).count
 
     while True:
         asked = await call.holding(query.raw_key(), partitions)
@@ -218,7 +223,7 @@ async def _cancel(
 ) -> Cancelled:
     cancel_id = call.random.randbytes(16).hex() if cancel_id is None else check_cancel_id(cancel_id)
     partitions = await call.partitions(Action.CHANGE, topic)
-    listing: Listing[Any] = _WITHDRAWING if queued or retries or running else _LISTING
+    listing: Listing[Any] = _WITHDRAWING if queued or retries or running or body.task else _LISTING
     period = CancelPeriod()
     count, cursor = await bulk.cancel(
         call.session.on_leader,
@@ -296,6 +301,8 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
             limit=_MOVES_PER_PAGE,
             due_ms=target,
         )
+        if body.task is not None:
+            request = RescheduleByTask(**asdict(request), task=body.task)
         done = await call.session.on_leader(request)
         result.count += done.count
         result.skipped += done.skipped
@@ -306,4 +313,5 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
 
 
 def _filter(call: Call, topic: str, selection: TimeRange) -> PendingFilter:
-    return PendingFilter(topic, *selection.bounds(call.now_ms()), selection.raw_key())
+    task = selection.task if isinstance(selection, EventFilter) else None
+    return PendingFilter(topic, *selection.bounds(call.now_ms()), selection.raw_key(), task)

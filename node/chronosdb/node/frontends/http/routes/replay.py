@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.leaders import MAX_RESULTS, JobOutcome, ReadResults
 from chronosdb.node.api.operations.stateless import ReplayPage
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -19,16 +21,16 @@ from chronosdb.node.frontends.http.models import (
     Contains,
     Cursor,
     Event,
+    EventFilter,
     Limit,
     MaxPayload,
     Name,
     Output,
-    TimeRange,
-    event_fields,
-    rows_with,
+    listed_fields,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
+from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
@@ -39,15 +41,21 @@ routes: Final = Routes("Events")
 _LISTING: Final = Listing[m.ReplayPlace](m.ReplayPlace)
 #: A replay is limited in bytes, so the size of a read is estimated from the events wanted.
 _TYPICAL_EVENT_BYTES: Final = 256
+_ROWS_PER_TURN: Final = 512
 
 
-class ReplayQuery(TimeRange):
-    """The order, the range and the page. With `by=offset`, `start` and `end` are offsets."""
+class ReplayQuery(EventFilter):
+    """The order, the range and the page. With `by=offset`, `start` and `end` are offsets.
+
+    With `by=fired`, `outcomes` adds each event's outcome, and `outcome` selects by it.
+    """
 
     by: ReplayBy = "offset"
     newest_first: bool = False
     partition: m.PartitionId | None = None
     contains: Contains = ""
+    outcomes: bool = False
+    outcome: JobOutcome | None = None
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
@@ -55,16 +63,21 @@ class ReplayQuery(TimeRange):
     def __post_init__(self) -> None:
         if self.newest_first and self.by != "fired":
             raise InvalidArgument("newest_first needs by=fired")
+        if (self.outcomes or self.outcome) and self.by != "fired":
+            raise InvalidArgument("outcomes and outcome need by=fired")
 
 
-class ReplayedEvent(Event):
+class ReplayedEvent(Event, kw_only=True):
     """A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
 
-    Likewise, `cancelled_ts` needs the order "cancelled".
+    Likewise, `cancelled_ts` needs the order "cancelled". If groups differ in their `outcome`, this is
+    the one that needs attention most. `reason` is the start of its last failure's.
     """
 
     fired_ts: int | None
     cancelled_ts: int | None
+    outcome: JobOutcome | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
 
 
 class ReplayedPage(Output):
@@ -72,6 +85,9 @@ class ReplayedPage(Output):
 
     events: list[ReplayedEvent]
     next: str | None
+
+
+_Row: TypeAlias = Row[m.ReplayPlace, ReplayedEvent]
 
 
 @routes.get("/topics/{topic}/replay", bulk=True)
@@ -86,9 +102,8 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         partitions = [query.partition]
     start, end = (_bound(query, name, call.now_ms()) for name in ("start", "end"))
     key = query.raw_key()
-    rows, nbytes = (
-        search_share(partitions) if key or query.contains else share(query.limit, partitions)
-    )
+    is_search = key or query.contains or query.task or query.outcome
+    rows, nbytes = search_share(partitions) if is_search else share(query.limit, partitions)
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
     read_page = partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
     scanned: set[int] = set()  # The partitions whose key index is of no use.
@@ -101,23 +116,21 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         page = await read_page(request)
         if not page.by_key:
             scanned.add(index)
-        found: deque[Row[m.ReplayPlace, ReplayedEvent]] = deque()
+        found: deque[_Row] = deque()
+        positions: list[int] = []
         for frame in page.frames:
             events = ReplayChunk(frame, query.by, index)
             batch = EventBatch(frame.batch)
-            for i in rows_with(batch, query.contains):
-                if key is None or key == batch.key(i):
-                    place = events.place_after(i, page.start)
-                    order = 0 if query.by == "offset" else events.times[i]
-                    convert = partial(_event, events, batch, i, query.max_payload)
-                    row = Row(order, place, len(batch.body(i)), convert)
-                    if query.newest_first:
-                        row.order = -order
-                        row.after = replace(place, until=place.at - 1, at=0)
-                    found.append(row)
+            for i in await matching_rows(batch, query.contains, query.task, key):
+                found.append(_row(query, events, batch, i, page.start))
+                positions += events.positions[i : i + 1]
+                if not len(found) % _ROWS_PER_TURN:
+                    await trio.lowlevel.checkpoint()
             if batch.count:
                 place = events.place_after(batch.count - 1, page.start)
             await trio.lowlevel.checkpoint()
+        if query.outcomes or query.outcome:
+            found = await _with_outcomes(call, ReadResults(topic, index, positions), found, query)
         if query.newest_first:
             found.reverse()
             below = replace(page.start, until=page.start.at, at=0)
@@ -125,6 +138,39 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         return Chunk(found, None if page.ended else place, page.start)
 
     return ReplayedPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+
+
+def _row(
+    query: ReplayQuery, events: ReplayChunk, batch: EventBatch, i: int, first: m.ReplayPlace
+) -> _Row:
+    place = events.place_after(i, first)
+    order = 0 if query.by == "offset" else events.times[i]
+    if query.newest_first:
+        order = -order
+        place = replace(place, until=place.at - 1, at=0)
+    convert = partial(_event, events, batch, i, query.max_payload)
+    return Row(order, place, len(batch.body(i)), convert)
+
+
+async def _with_outcomes(
+    call: Call, request: ReadResults, rows: deque[_Row], query: ReplayQuery
+) -> deque[_Row]:
+    """Add their outcomes to the rows at a request's positions, and keep those that are wanted."""
+    kept = deque[_Row]()
+    for at in range(0, len(request.positions), MAX_RESULTS):
+        some = replace(request, positions=request.positions[at : at + MAX_RESULTS])
+        for outcome, reason in (await call.session.on_leader(some)).rows:
+            row = rows.popleft()
+            if query.outcome in {None, outcome}:
+                row.convert = partial(_explained, row.convert, outcome, reason)
+                kept.append(row)
+    return kept
+
+
+def _explained(
+    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, reason: str
+) -> ReplayedEvent:
+    return replace(convert(), outcome=outcome, reason=reason or UNSET)
 
 
 async def _read_last(call: Call, rows: int, request: m.Replay) -> ReplayPage:
@@ -182,7 +228,7 @@ def _bound(query: ReplayQuery, name: str, now_ms: int) -> int | None:
 
 def _event(events: ReplayChunk, batch: EventBatch, i: int, max_payload: int) -> ReplayedEvent:
     return ReplayedEvent(
-        **event_fields(batch, i, max_payload) | {"schedule_ts": (events.due or batch.due)[i]},
+        **listed_fields(batch, i, max_payload) | {"schedule_ts": (events.due or batch.due)[i]},
         state=REPLAYED_STATES[events.states[i]],
         partition=events.partition,
         offset=events.offsets[i],

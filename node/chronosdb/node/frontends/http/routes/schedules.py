@@ -7,7 +7,7 @@ from functools import partial
 from typing import Annotated, Final, Literal
 
 import trio
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 from msgspec.structs import asdict
 
 from chronosdb.common.arguments import schedule_runs, span_ms
@@ -26,6 +26,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     Time,
     content_fields,
+    job_fields,
     time_ms,
 )
 from chronosdb.wire import limits
@@ -101,6 +102,8 @@ class Schedule(Content):
     warning: str | None
     expires_after_ms: int | None
     overlap: str
+    task: str | UnsetType = UNSET
+    arguments: str | UnsetType = UNSET
 
 
 class Triggered(Output):
@@ -210,6 +213,7 @@ async def _shown(
             runs = await call.retry(call.session.preview_schedule, schedule.name, count=wanted.runs)
     return Schedule(
         **content_fields(spec.key, spec.meta, spec.payload, max_payload),
+        **job_fields(spec.meta, spec.payload),
         **asdict(spec.timetable),
         name=schedule.name,
         topic=spec.topic,

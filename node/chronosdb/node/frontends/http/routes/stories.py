@@ -23,7 +23,7 @@ from chronosdb.node.frontends.http.models import (
     Name,
     Output,
     column_fields,
-    event_fields,
+    listed_fields,
     with_objects,
 )
 from chronosdb.node.frontends.http.openapi import object_type
@@ -165,7 +165,7 @@ async def list_group_events(
 
         def event(i: int) -> GroupEvent:
             return GroupEvent(
-                **event_fields(batch, i, query.max_payload) | column_fields(page, i),
+                **listed_fields(batch, i, query.max_payload) | column_fields(page, i),
                 state="fired",
                 partition=partition,
                 position=positions[i],

@@ -1,0 +1,108 @@
+"""The endpoint that counts fired events by the name of their job and by their outcome."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Annotated, Final
+
+import trio
+from msgspec import Meta
+
+from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.leaders import (
+    MAX_TALLY_EVENTS,
+    JobOutcome,
+    Tallies,
+    Tally,
+    TallyTasks,
+)
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import Input, Name, Output, Time, time_ms
+
+routes: Final = Routes("Events")
+
+_DAY_MS: Final = 86_400_000
+_NAMES_MAX: Final = 1000
+
+
+class TaskQuery(Input):
+    """The start of the period (by default, a day ago), and about how many events to examine."""
+
+    since: Time | None = None
+    sample: Annotated[int, Meta(ge=1, le=MAX_TALLY_EVENTS)] = 20_000
+
+
+class TaskRuns(Output):
+    """The fired events of one name, which is null for those without the header `task`.
+
+    The durations are those of attempts, and need the group setting `history`.
+    """
+
+    task: str | None
+    runs: int
+    outcomes: dict[JobOutcome, int]
+    mean_ms: int | None
+    max_ms: int | None
+
+
+class TaskTable(Output):
+    """The events that fired between two times. The names with the most failures come first.
+
+    With `more`, the period is shorter than asked, because of `sample` or retention. `uncounted`
+    events are in no row, because there are more than 1,000 names.
+    """
+
+    tasks: list[TaskRuns]
+    since_ts: int
+    until_ts: int
+    more: bool
+    uncounted: int
+
+
+@routes.get("/topics/{topic}/tasks")
+async def list_tasks(call: Call, topic: Name, query: TaskQuery) -> TaskTable:
+    """Count the latest fired events by name and outcome, with the durations of their attempts."""
+    await call.partitions(Action.READ, topic)
+    now_ms = call.now_ms()
+    asked_ms = time_ms("since", query.since, now_ms, bound=True)
+    asked_ms = now_ms - _DAY_MS if asked_ms is None else asked_ms
+
+    async def read(since_ms: int, *, dry_run: bool) -> tuple[list[Tallies], int]:
+        """Return each partition's tallies, and the time from which all are complete."""
+        limit = -(-query.sample // call.partition_count)
+        parts = await each(
+            range(call.partition_count),
+            lambda index: call.retry(
+                call.session.on_leader, TallyTasks(topic, index, since_ms, limit, dry_run)
+            ),
+        )
+        return parts, max(since_ms, *(part.cut_ms or since_ms for part in parts))
+
+    while True:
+        # All partitions must cover the same period, so first find how far back each one reaches.
+        probes, since_ms = await read(asked_ms, dry_run=True)
+        parts, since_ms = await read(since_ms, dry_run=False)
+        if not await call.was_split():
+            break
+    totals = defaultdict[str, Tally](Tally)
+    for part in parts:
+        for name, tally in part.by_task.items():
+            totals[name].add(tally)
+        await trio.lowlevel.checkpoint()
+    rows = sorted(map(_row, totals, totals.values()), key=_rank)
+    uncounted = sum(part.uncounted for part in parts) + sum(row.runs for row in rows[_NAMES_MAX:])
+    more = any(part.cut_ms is not None for part in (*probes, *parts))
+    return TaskTable(rows[:_NAMES_MAX], since_ms, call.now_ms(), more, uncounted)
+
+
+def _row(name: str, tally: Tally) -> TaskRuns:
+    runs = sum(tally.outcomes.values())
+    if not tally.timed:
+        return TaskRuns(name or None, runs, tally.outcomes, None, None)
+    return TaskRuns(name or None, runs, tally.outcomes, tally.total_ms // tally.timed, tally.max_ms)
+
+
+def _rank(row: TaskRuns) -> tuple[int, int, int, str]:
+    failed = row.outcomes.get("failed", 0)
+    return -failed, -row.outcomes.get("retrying", 0), -row.runs, row.task or ""

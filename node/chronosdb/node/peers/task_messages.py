@@ -1,0 +1,100 @@
+"""Peer messages with which the HTTP API learns how jobs have ended, and moves them by name."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta, Struct, field
+
+from chronosdb.node.peers.stateless_messages import RescheduleWhere
+from chronosdb.wire import messages as m
+from chronosdb.wire.messages.base import Count, Message, Millis, Name, PartitionId
+from chronosdb.wire.messages.tasks import TaskName
+
+MAX_RESULTS: Final = 2048
+MAX_TALLY_EVENTS: Final = 100_000
+
+#: What has become of a fired event, the most urgent first. Its groups may differ in that, and the
+#: most urgent one counts. "finished" has no recorded outcome, as in a Kafka group.
+JobOutcome: TypeAlias = Literal[
+    "failed",
+    "retrying",
+    "retried",
+    "expired",
+    "unfinished",
+    "withdrawn",
+    "succeeded",
+    "finished",
+    "skipped",
+]
+
+
+class RescheduleByTask(RescheduleWhere, frozen=True, array_like=True, tag=874):
+    """Do as `RescheduleWhere`, for the jobs of one name."""
+
+    level = 8
+    feature = "selecting jobs by name"
+
+    task: TaskName
+
+
+class Results(Message, frozen=True, array_like=True, tag=876):
+    """For each position, its outcome and the start of the reason for its last failure."""
+
+    rows: list[tuple[JobOutcome, str]]
+
+
+class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
+    """Ask what has become of some fired events."""
+
+    level = 8
+    feature = "listing outcomes"
+
+    topic: Name
+    partition: PartitionId
+    positions: Annotated[list[Count], Meta(max_length=MAX_RESULTS)]
+
+
+class Tally(Struct, array_like=True):
+    """The fired events of one name by their outcome, and the attempts whose duration is known."""
+
+    outcomes: dict[JobOutcome, Count] = field(default_factory=dict)
+    timed: Count = 0
+    total_ms: Count = 0
+    max_ms: Count = 0
+
+    def add(self, other: Tally) -> None:
+        """Include another tally in this one."""
+        for outcome, count in other.outcomes.items():
+            self.outcomes[outcome] = self.outcomes.get(outcome, 0) + count
+        self.timed += other.timed
+        self.total_ms += other.total_ms
+        self.max_ms = max(self.max_ms, other.max_ms)
+
+
+class Tallies(Message, frozen=True, array_like=True, tag=878):
+    """The tallies by name, which is "" for events without one.
+
+    `cut_ms` is the first event's fire time, if older ones of the period are left out.
+    """
+
+    cut_ms: Millis | None
+    by_task: dict[str, Tally] = field(default_factory=dict)
+    #: The events that are not counted, because there were too many names.
+    uncounted: Count = 0
+
+
+class TallyTasks(m.Call[Tallies], frozen=True, array_like=True, tag=877):
+    """Tally the events that have fired since a time, but only the newest `limit`.
+
+    With `dry_run`, only find `cut_ms`.
+    """
+
+    level = 8
+    feature = "the table of jobs"
+
+    topic: Name
+    partition: PartitionId
+    since_ms: Millis
+    limit: Annotated[int, Meta(ge=1, le=MAX_TALLY_EVENTS)]
+    dry_run: bool
