@@ -21,6 +21,7 @@ from tests.process.browser import CHROMIUM, FLAGS, act, see
 from tests.process.harness import now_ms
 from tests.support.secured import ADMIN_TOKEN
 from tests.support.soak import soak
+from tests.support.waiting import blocking_until as until
 
 HOUR_MS = 3_600_000
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
@@ -181,6 +182,30 @@ def test_retry_the_dead_letters_of_one_cause(page, site):
 
 
 @pytest.mark.long
+def test_purge_the_dead_letters_of_one_name(page, site):
+    site.db.create_topic("named")
+    for name in ("mail", "bill", "mail"):
+        site.db.publish("named", b"", meta={"task": name})
+    with site.db.consume("named", group="g") as events:
+        for _ in range(3):
+            next(events).dead_letter("no")
+    until(lambda: len(list(site.db.dlq.list("named"))) == 3)
+    log_in(page, "dead-letters?topic=named")
+    page.get_by_role("link", name="mail", exact=True).first.click()
+    act(page, "Purge matches", "Purge 2 dead letters?", "Purged 2 dead letters.")
+    assert [letter.meta for letter in site.db.dlq.list("named")] == [{"task": "bill"}]
+
+
+def test_turn_on_a_groups_history(page, site):
+    site.db.create_topic("timed")
+    site.db.create_group("timed", "g")
+    log_in(page, "group?topic=timed&name=g")
+    page.get_by_role("button", name="Change", exact=True).click()
+    page.select_option("dialog [name=history]", "on")
+    submit(page, None, "Save", "each attempt is kept")
+    assert site.db.group("timed", "g").controls.history
+
+
 def test_from_a_failure_to_its_traceback_then_pause_retry_and_resume(page, site):
     db = site.db
     db.create_topic("letters", backoff_ms=HOUR_MS, backoff_max_ms=HOUR_MS)
@@ -355,6 +380,7 @@ def test_no_view_is_wider_than_the_window(page, site, width):
     log_in(page, f"timeline?topic={topic}")
     for view, text in {
         "timeline": "1 pending event",
+        "jobs": "fired from",
         "events": "Cancel all",
         "groups": "Highest lag first",
         "dead-letters": "Newest first",
@@ -640,7 +666,7 @@ def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
     page.keyboard.press("1")
     see(page, re.compile(r"^5 pending events"))
     see(page, re.compile(r"^published[\d.]+$"))
-    page.keyboard.press("6")
+    page.keyboard.press("7")
     see(page, ": in sync")
     page.get_by_role("cell", name=re.compile(r"^\d+%$")).first.wait_for()
 

@@ -20,6 +20,16 @@ _TOPICS: Final = {
     "auction-closings": ("lot", "auctions", 9400, 14 * 24),
     "renewals": ("plan", "billing", 12_600, 365 * 24),
 }
+#: The jobs' names, by id prefix.
+_TASKS: Final = {
+    "payment": "expire_payment",
+    "checkout": "confirm_checkout",
+    "cart": "remind_of_cart",
+    "hook": "notify_partner",
+    "failing": "sync_stock",
+    "lot": "close_auction",
+    "plan": "renew_plan",
+}
 _SCHEDULES: Final = (
     ("daily-digest", "cart-reminders", "0 8 * * MON-FRI", "Europe/Berlin"),
     ("monthly-invoices", "renewals", "0 3 1 * *", "America/New_York"),
@@ -66,6 +76,7 @@ def _event(prefix: str, number: int, due_ms: int) -> Event:
         payload=b'{"customer": %d, "cents": %d}' % (customer, 499 + number * 700 % 19_000),
         message_id=f"{prefix}-{number}",
         key=f"customer-{customer}",
+        meta={"task": _TASKS[prefix]},
         schedule_ts=due_ms,
     )
 

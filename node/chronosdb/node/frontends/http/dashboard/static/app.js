@@ -7,6 +7,7 @@ import { cluster } from "./cluster.js";
 import { h, patch } from "./dom.js";
 import { event, events } from "./events.js";
 import { group, groups } from "./groups.js";
+import { jobs } from "./jobs.js";
 import { deadLetter, deadLetters } from "./letters.js";
 import { schedule, schedules } from "./schedules.js";
 import { setTicks, tickedIn } from "./selection.js";
@@ -30,6 +31,7 @@ const VIEWS = new Map(
   Object.entries({
     timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
     topic: { title: "Topic", load: topic, parent: "timeline" },
+    jobs: { title: "Jobs", load: jobs },
     events: { title: "Events", load: events },
     event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
     groups: { title: "Groups", load: groups, everyMs: 5000 },

@@ -10,9 +10,24 @@ export const PREVIEW_BYTES = 120;
 const PAYLOAD_BYTES = 256 * 1024;
 
 export const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
-export const preview = (event) => mono(content(event, "payload"));
-export const eventLink = (topic, event) =>
-  mono(link(event.message_id, "event", { topic, id: event.message_id, ...keyOf(event) }));
+
+/** Link to exactly this event. A later one may have taken its id, as a Celery task's retry does. */
+export function eventLink(topic, event) {
+  const { message_id: id, partition, offset } = event;
+  return mono(link(id, "event", { topic, id, ...keyOf(event), partition, offset }));
+}
+
+/** Return the column of the jobs' names, if any row has one. `onName` gives a name's link. */
+export const nameColumns = (rows, onName = (task) => task) =>
+  rows.some(({ task }) => task) ? [["Name", ({ task }) => task && mono(onName(task))]] : [];
+
+/** Return the column of the payloads, in which a Celery or Django task shows its arguments. */
+export const contentColumn = (rows) => [
+  rows.some((row) => "arguments" in row) ? "Arguments" : "Payload",
+  (row) => mono(row.arguments ?? content(row, "payload")),
+  "rest",
+];
+
 export const keyLink = (topic, event) =>
   event.key
     ? link(event.key, "events", { topic, by: "key", q: event.key })
@@ -36,7 +51,12 @@ export async function fetchEvent(topic, params, route = "event") {
 }
 
 const read = (topic, params, max_payload, route = "event") =>
-  get(path`/topics/${topic}/${route}`, { message_id: params.id, ...keyOf(params), max_payload });
+  get(path`/topics/${topic}/${route}`, {
+    message_id: params.id,
+    ...keyOf(params),
+    ...(route === "story" && { partition: params.partition, offset: params.offset }),
+    max_payload,
+  });
 
 /** Show [name, value] pairs about an event or schedule, and its headers and payload. */
 export function details(event, pairs, topic) {
@@ -50,20 +70,30 @@ export function details(event, pairs, topic) {
     name,
     typeof value === "string" ? value : JSON.stringify(value),
   ]);
-  const whole = async () => (isCut ? read(topic, { ...event, id: event.message_id }) : event);
+  const route = event.groups ? "story" : "event";
+  const whole = async () =>
+    isCut ? read(topic, { ...event, id: event.message_id }, undefined, route) : event;
+  const payload = h("pre.long", { tabindex: 0 }, indented(content(event, "payload"), isCut));
+  // A Django task's payload has the status at its enqueue, which would pass for the present one.
+  const stored = h("details.stored", {}, h("summary", {}, "The message as it was sent"), payload);
+  const job = [
+    ...(event.task ? [["Name", h("span.reason", {}, event.task)]] : []),
+    ...("arguments" in event
+      ? [["Arguments", event.arguments ? h("span.reason", {}, event.arguments) : muted("none")]]
+      : []),
+  ];
   const failed = (error) => ask({ title: "Could not download this", effect: error.message });
   return [
     h(
       "div.pair",
       {},
-      card("Details", null, properties(pairs)),
+      card("Details", null, properties([...job, ...pairs])),
       card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
     ),
     card(
       "Payload",
       [muted(about), button("Download", () => whole().then(download).catch(failed))],
-      event.payload_bytes > 0 &&
-        h("pre.long", { tabindex: 0 }, indented(content(event, "payload"), isCut)),
+      event.payload_bytes > 0 && ("arguments" in event ? stored : payload),
     ),
   ];
 }

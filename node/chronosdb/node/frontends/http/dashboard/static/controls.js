@@ -37,6 +37,10 @@ const SETTINGS = {
   backoff_max_ms: ["Longest retry delay", "the topic's"],
   reconnect_grace_ms: ["Reconnect grace", "the node's"],
 };
+const HISTORY = [
+  ["off", "off"],
+  ["on", "keep each attempt"],
+];
 
 const routeOf = (topic, name) => path`/topics/${topic}/groups/${name}`;
 
@@ -102,19 +106,21 @@ export function controlsCard(topic, name, mode, controls) {
     settingsOf(mode, SETTINGS).map(([setting, [label, placeholder]]) =>
       field(label, input(setting, { placeholder, value: text(setting) })),
     );
+  const history = controls.history ? "on" : "off";
   const edit = () =>
     ask({
       title: "Limits and retry policy",
       verb: "Save",
       subject: `${name} of ${topic}`,
       effect: "Limits hold for all members together. Empty a field to remove its setting.",
-      fields: sideBySide(fields()),
-      async run(values) {
+      fields: sideBySide(fields(), field("History", select({ name: "history" }, HISTORY, history))),
+      async run({ history: chosen, ...values }) {
         const changed = Object.entries(values).filter(
           ([setting, value]) => value !== text(setting),
         );
-        if (!changed.length) return "Nothing was changed.";
         const settings = changed.map(([setting, value]) => [setting, settingValue(setting, value)]);
+        if (chosen !== history) settings.push(["history", chosen === "on"]);
+        if (!settings.length) return "Nothing was changed.";
         await request("PATCH", routeOf(topic, name), { settings: Object.fromEntries(settings) });
         return `Updated ${name}.`;
       },
@@ -129,5 +135,6 @@ export function controlsCard(topic, name, mode, controls) {
         muted(" as its handler declares"),
     ],
   ]);
+  pairs.push(["History", controls.history ? "each attempt is kept" : muted("off")]);
   return card("Limits and retry policy", button("Change", edit), properties(pairs));
 }

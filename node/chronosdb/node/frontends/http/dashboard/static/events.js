@@ -1,14 +1,14 @@
 // Lists and searches events, shows one, and cancels, restores, reschedules or fires them.
 
 import { eachTopic, get, nullIf, overview, path, query, request, topicIn } from "./api.js";
-import { PREVIEW_BYTES, details, eventLink, fetchEvent, keyLink, preview } from "./content.js";
+import { PREVIEW_BYTES, contentColumn, details, eventLink, fetchEvent, keyLink, nameColumns } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
-import { content, inputTime, moment, plural } from "./format.js";
+import { content, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
 import { lastCancelId, noteCancel, restoreButton, undoNotice } from "./restore.js";
 import { eachRow, selectable } from "./selection.js";
-import { stateBadge, story } from "./story.js";
+import { JOB_OUTCOMES, jobBadge, stateBadge, story } from "./story.js";
 import { dueOn } from "./timeline.js";
 import {
   button,
@@ -19,6 +19,7 @@ import {
   fromNow,
   go,
   heading,
+  input,
   link,
   linkButton,
   mono,
@@ -30,6 +31,8 @@ import {
   submitted,
   table,
   time,
+  timeBound,
+  timeInput,
   toolbar,
   topicMenu,
 } from "./widgets.js";
@@ -111,22 +114,17 @@ export async function events(params) {
 }
 
 function filters(topics, params) {
-  // An unchanged field keeps its exact time, which a local time does not identify when DST ends.
-  const bound = (fields, name) =>
-    fields[name] &&
-    (Date.parse(fields[name]) === Date.parse(inputTime(params[name]))
-      ? params[name]
-      : Date.parse(fields[name]));
   const search = (fields) =>
     go("events", {
       ...fields,
       by: fields.q && fields.by,
-      start: bound(fields, "start"),
-      end: bound(fields, "end"),
+      outcome: fields.state === "fired" ? fields.outcome : null,
+      start: timeBound(fields.start, params.start),
+      end: timeBound(fields.end, params.end),
     });
   const verb = STATES[stateOf(params)].time;
-  const timeInput = (name) =>
-    h("input", { name, type: "datetime-local", step: 1, value: inputTime(params[name]) });
+  const onchange = ({ target }) => target.form.requestSubmit();
+  const outcomes = [["", "Any"], ...Object.keys(JOB_OUTCOMES).map((name) => [name, name])];
   return h(
     "form.filters",
     { onsubmit: submitted(search) },
@@ -134,7 +132,7 @@ function filters(topics, params) {
     field(
       "State",
       select(
-        { name: "state", onchange: ({ target }) => target.form.requestSubmit() },
+        { name: "state", onchange },
         [
           ["", "Pending"],
           ["fired", "Fired"],
@@ -143,6 +141,9 @@ function filters(topics, params) {
         params.state,
       ),
     ),
+    stateOf(params) === "fired" &&
+      field("Outcome", select({ name: "outcome", onchange }, outcomes, params.outcome)),
+    field("Job name", input("task", { value: params.task })),
     field(
       "Search by",
       select(
@@ -156,9 +157,13 @@ function filters(topics, params) {
       ),
     ),
     field("Value", h("input.wide", { name: "q", value: params.q, autocomplete: "off" })),
-    field(`${verb} from`, timeInput("start")),
-    field(`${verb} before`, timeInput("end")),
-    h("button.primary", {}, "Search"),
+    h(
+      "div.filters",
+      {},
+      field(`${verb} from`, timeInput("start", params.start)),
+      field(`${verb} before`, timeInput("end", params.end)),
+      h("button.primary", {}, "Search"),
+    ),
   );
 }
 
@@ -171,7 +176,7 @@ async function findById({ topics }, params) {
           message_id: params.q,
           max_payload: PREVIEW_BYTES,
         });
-        return card(topic, null, table([event], columns(topic)));
+        return card(topic, null, table([event], columns(topic, [event])));
       } catch (error) {
         if (error.status !== 404) throw error;
       }
@@ -201,6 +206,7 @@ async function list({ axes, topics }, params) {
     start: params.start && Number(params.start),
     end: params.end && Number(params.end),
     key: contains ? undefined : params.q,
+    task: params.task,
   };
   if ([filter.start, filter.end].some(Number.isNaN))
     throw new Error("The start and end in the URL must be epoch milliseconds.");
@@ -213,14 +219,22 @@ async function list({ axes, topics }, params) {
         (name) => known.get(name) !== 0 && !(order && name.endsWith(".dlq")),
       );
   const found = await eachTopic(names, async (topic) => {
-    const page = await get(path`/topics/${topic}/${order ? "replay" : "events"}`, {
-      ...filter,
-      ...order,
-      contains,
-      cursor: params.cursor,
-      limit: params.topic ? 50 : 5,
-      max_payload: PREVIEW_BYTES,
-    });
+    const read = (more) =>
+      get(path`/topics/${topic}/${order ? "replay" : "events"}`, {
+        ...filter,
+        ...order,
+        ...more,
+        contains,
+        cursor: params.cursor,
+        limit: params.topic ? 50 : 5,
+        max_payload: PREVIEW_BYTES,
+      });
+    const outcomes = state === "fired" && { outcomes: true, outcome: params.outcome };
+    // During a rolling upgrade there are no outcomes yet.
+    const page =
+      outcomes && !params.outcome
+        ? ((await read(outcomes).catch(nullIf(409))) ?? (await read()))
+        : await read(outcomes);
     if (!page.events.length && !page.next) return null;
     const count = page.next || params.cursor ? known.get(topic) : page.events.length;
     const more = params.topic
@@ -230,11 +244,12 @@ async function list({ axes, topics }, params) {
     return card(
       [topic, " ", count > 0 && muted(plural(count, "event"))],
       // A bulk change cannot select by text, so it would reach events that are not listed.
-      !contains && { pending: bulkActions, cancelled: restoreAll }[state]?.(topic, filter),
+      !contains && { pending: bulkActions, fired: pendingLink, cancelled: restoreAll }[state](topic, filter),
       page.events.length
         ? { pending: pendingTable, fired: firedTable, cancelled: cancelledTable }[state](
             topic,
             page.events,
+            params,
           )
         : h("div.idle", {}, "No match so far. The search continues on the next page."),
       more,
@@ -250,6 +265,7 @@ async function list({ axes, topics }, params) {
           linkButton(`Look among ${order ? "pending" : "fired"} events`, "events", {
             ...params,
             cursor: null,
+            outcome: null,
             state: order ? null : "fired",
           }),
         ),
@@ -257,8 +273,8 @@ async function list({ axes, topics }, params) {
 }
 
 /** Return the number of matching events if the timeline's counters have it. */
-function knownCount(axes, topic, { start, end, key }) {
-  if (!topic || topic.unknown) return undefined;
+function knownCount(axes, topic, { start, end, key, task }) {
+  if (!topic || topic.unknown || (task && topic.pending)) return undefined;
   if (!topic.pending || !(start || end || key)) return topic.pending;
   const axis = axes.find(({ step_ms }) => step_ms === end - start);
   return axis && !key
@@ -266,27 +282,44 @@ function knownCount(axes, topic, { start, end, key }) {
     : undefined;
 }
 
-const columns = (topic, state = ["State", stateBadge]) => [
+const DUE = ["Due", (event) => time(event.schedule_ts)];
+
+/** Return the columns of a list. `states` are those that tell where each event stands. */
+const columns = (topic, rows, params = {}, states = [["State", stateBadge], DUE]) => [
   ["Id", (event) => eventLink(topic, event)],
-  state,
-  ["Due", (event) => time(event.schedule_ts)],
-  ["Key", (event) => mono(content(event, "key"))],
-  ["Payload", preview, "rest"],
+  ...nameColumns(rows, (task) => link(task, "events", { ...params, topic, task, cursor: null })),
+  ...states,
+  ...(rows.some((event) => content(event, "key"))
+    ? [["Key", (event) => mono(content(event, "key"))]]
+    : []),
+  contentColumn(rows),
 ];
 
-const firedTable = (topic, rows) =>
+const outcomeColumns = (rows) => [
+  ...(rows[0].outcome ? [["Outcome", ({ outcome }) => jobBadge(outcome)]] : []),
+  ...(rows.some(({ reason }) => reason) ? [["Reason", ({ reason }) => mono(reason ?? "")]] : []),
+  ["Fired", (event) => fromNow(event.fired_ts)],
+  // Names and reasons need the room.
+  ...(rows.some(({ task, reason }) => task || reason) ? [] : [DUE]),
+];
+
+const pendingLink = (topic, { task }) =>
+  task && linkButton("Pending jobs of this name", "events", { topic, task });
+
+const firedTable = (topic, rows, params) =>
   selectable(
     rows,
-    columns(topic, ["Fired", (event) => fromNow(event.fired_ts)]),
+    columns(topic, rows, params, outcomeColumns(rows)),
     placeOf(topic),
     (ticked) =>
       withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
   );
 
-const cancelledTable = (topic, rows) =>
-  table(rows, columns(topic, ["Cancelled", (event) => time(event.cancelled_ts)]));
+const cancelledTable = (topic, rows, params) =>
+  table(rows, columns(topic, rows, params, [["Cancelled", (event) => time(event.cancelled_ts)], DUE]));
 
-function restoreAll(topic, { start, end, key }) {
+function restoreAll(topic, { start, end, key, task }) {
+  if (task) return null; // A restore cannot select by name.
   const subject = [
     `All cancelled events in ${topic}`,
     key && `with key ${key}`,
@@ -315,8 +348,8 @@ export const withdrawButton = (label, topic, subject, chosen, reach = "queued") 
     "danger",
   );
 
-const pendingTable = (topic, rows) =>
-  selectable(rows, columns(topic), placeOf(topic), (ticked) =>
+const pendingTable = (topic, rows, params) =>
+  selectable(rows, columns(topic, rows, params), placeOf(topic), (ticked) =>
     actions(" selected", (change, pressed) => ({
       subject: `The selected events in ${topic}`,
       ...eachRow(ticked(pressed), (event, fields) => changeOne(topic, event, change(fields))),
@@ -343,7 +376,8 @@ export async function event(params) {
   return [
     heading(
       [h("bdi", {}, id), " ", stateBadge(found)],
-      ["Event in ", link(topic, "events", { topic })],
+      [found.task ? [h("bdi", {}, found.task), " in "] : "Event in ", link(topic, "events", { topic })],
+      pendingLink(topic, found),
       found.state === "pending" && tools,
       isQueued && withdrawButton("Withdraw", topic, `${id} in ${topic}`, () => [found]),
       isRetrying && withdrawButton("Stop retries", topic, `${id} in ${topic}`, () => [found], "retries"),
@@ -371,6 +405,7 @@ function bulkActions(topic, filter) {
   const route = (verb) => path`/topics/${topic}/${verb}`;
   const subject = [
     `All pending events in ${topic}`,
+    filter.task && `named ${filter.task}`,
     filter.key && `with key ${filter.key}`,
     filter.start && `due from ${moment(filter.start)}`,
     filter.end && `due before ${moment(filter.end)}`,

@@ -43,6 +43,10 @@ export function duration(ms, units = 2) {
     .join(" ");
 }
 
+/** Format how long a job took, with tenths of a second below a minute. */
+export const elapsed = (ms) =>
+  ms < 1000 || ms >= 60_000 ? duration(ms) : `${(ms / 1000).toFixed(1)} s`;
+
 export function size(bytes) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
   const unit = ["B", "KiB", "MiB", "GiB", "TiB"][power];

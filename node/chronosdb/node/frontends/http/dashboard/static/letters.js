@@ -1,10 +1,10 @@
 // Dead letters by topic and cause, and retrying or purging them.
 
 import { get, nullIf, overview, path, request, topicIn } from "./api.js";
-import { PREVIEW_BYTES, details, fetchEvent, keyLink, keyOf, preview } from "./content.js";
+import { PREVIEW_BYTES, contentColumn, details, fetchEvent, keyLink, keyOf, nameColumns } from "./content.js";
 import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
-import { number, plural } from "./format.js";
+import { moment, number, plural } from "./format.js";
 import { selectable } from "./selection.js";
 import {
   badge,
@@ -13,6 +13,7 @@ import {
   counts,
   empty,
   failure,
+  field,
   fromNow,
   go,
   heading,
@@ -28,6 +29,8 @@ import {
   submitted,
   table,
   time,
+  timeBound,
+  timeInput,
   toolbar,
   traceback,
 } from "./widgets.js";
@@ -116,28 +119,33 @@ export async function deadLetters(params) {
 
 /** Return the number of letters, or null if there are too many to tell, and the panels. */
 async function lettersOf(params) {
-  const { topic, group, reason, cause, q, cursor } = params;
+  const { topic, group, reason, cause, task, q, cursor } = params;
   const route = path`/topics/${topic}/dead-letters`;
-  const filter = { group, reason, cause, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
+  const [since, before] = [params.since, params.before].map((ms) => ms && Number(ms));
+  if ([since, before].some(Number.isNaN))
+    throw new Error("The times in the URL must be epoch milliseconds.");
+  const selection = { group, reason, cause, task, since, before };
+  const filter = { ...selection, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
   // During a rolling upgrade, letters can only be listed oldest first, and have no tally.
   const tally = await get(`${route}/causes`).catch(nullIf(409));
   const isOldest = params.oldest || !tally;
   const page = await get(route, { ...filter, newest_first: !isOldest });
   const total = tally && !tally.more ? tally.count : null;
   if (total === 0) return [total, none()];
+  const here = { ...params, cursor: null };
   const columns = [
     [
       "Id",
       (letter) =>
         mono(link(idOf(letter), "dead-letter", { topic, id: letter.message_id, ...keyOf(letter) })),
     ],
+    ...nameColumns(page.dead_letters, (name) => link(name, "dead-letters", { ...here, task: name })),
     ["Failed", (letter) => fromNow(letter.published_ts)],
     ["Group", (letter) => letter.failure?.group],
     ["Attempts", (letter) => letter.failure?.attempts, "number"],
     ["Reason", (letter) => mono(reasonOf(letter))],
-    ["Payload", preview, "rest"],
+    contentColumn(page.dead_letters),
   ];
-  const here = { ...params, cursor: null };
   const search = h(
     "form",
     { onsubmit: submitted((fields) => go("dead-letters", { ...here, ...fields })) },
@@ -161,6 +169,8 @@ async function lettersOf(params) {
       (cause || reason) && linkButton("All causes", "dead-letters", { topic }),
       group && linkButton("All groups", "dead-letters", { topic }),
       search,
+      // A bulk change cannot select by text, so it would reach letters that are not listed.
+      !q && matchActions(topic, selection),
       tally && linkButton("Reverse", "dead-letters", { ...here, oldest: params.oldest ? null : 1 }),
     ],
     page.dead_letters.length
@@ -168,7 +178,40 @@ async function lettersOf(params) {
       : h("div.idle", {}, "No dead letters on this page match"),
     pager("dead-letters", params, page.next),
   );
-  return [total, [tally && causes(topic, tally), list]];
+  return [total, [tally && causes(topic, tally), filters(here), list]];
+}
+
+function filters(params) {
+  const narrow = (fields) =>
+    go("dead-letters", {
+      ...params,
+      ...fields,
+      since: timeBound(fields.since, params.since),
+      before: timeBound(fields.before, params.before),
+    });
+  return h(
+    "form.filters",
+    { onsubmit: submitted(narrow) },
+    field("Job name", input("task", { value: params.task })),
+    field("Exact reason", h("input.wide", { name: "reason", value: params.reason, autocomplete: "off" })),
+    field("Failed from", timeInput("since", params.since)),
+    field("Failed before", timeInput("before", params.before)),
+    h("button.primary", {}, "Filter"),
+  );
+}
+
+function matchActions(topic, selection) {
+  const { group, reason, cause, task, since, before } = selection;
+  const criteria = [
+    task && `named ${task}`,
+    group && `of the group ${group}`,
+    cause && `with the cause “${cause}”`,
+    reason && `with the reason “${reason}”`,
+    since && `that failed from ${moment(since)}`,
+    before && `that failed before ${moment(before)}`,
+  ].filter(Boolean);
+  const subject = [`All dead letters of ${topic}`, ...criteria].join("\n");
+  return criteria.length > 0 && letterActions(topic, subject, selection, " matches");
 }
 
 export async function deadLetter(params) {

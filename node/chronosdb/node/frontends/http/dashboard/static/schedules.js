@@ -1,7 +1,7 @@
 // Recurring schedules with their runs and payloads, and running, pausing or resuming them.
 
 import { get, path, request } from "./api.js";
-import { PREVIEW_BYTES, details, keyLink, keyOf, preview } from "./content.js";
+import { PREVIEW_BYTES, contentColumn, details, keyLink, keyOf } from "./content.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { duration, minute, moment, plural, relative, second } from "./format.js";
@@ -15,6 +15,7 @@ import {
   heading,
   link,
   linkButton,
+  mono,
   muted,
   notice,
   pager,
@@ -47,6 +48,7 @@ export async function schedules(params) {
       (row) => [
         h("strong", {}, link(row.name, "schedule", { name: row.name })),
         h("div.muted", {}, row.topic),
+        row.task && h("div.muted", {}, mono(row.task)),
       ],
     ],
     ["Rule", rule],
@@ -54,7 +56,7 @@ export async function schedules(params) {
     ["Last run", (row) => lastRun(row, fromNow)],
     ["Next run", (row) => (row.next_ts ? relative(row.next_ts) : muted("–"))],
     ["Upcoming runs", upcoming],
-    ["Payload", preview, "rest"],
+    contentColumn(page.schedules),
     ["", actions, "actions"],
   ];
   return [

@@ -3,6 +3,7 @@
 import { path, request } from "./api.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
+import { elapsed, moment } from "./format.js";
 import { letterActions } from "./letters.js";
 import { eachRow } from "./selection.js";
 import {
@@ -14,6 +15,7 @@ import {
   linkButton,
   muted,
   notice,
+  table,
   traceback,
 } from "./widgets.js";
 
@@ -30,6 +32,17 @@ const OUTCOMES = {
   withdrawn: ["withdrawn", "plain"],
   acked: ["acked", "good"],
 };
+/** The label and tone of each outcome in a list of fired events, and of an attempt's ending. */
+export const JOB_OUTCOMES = {
+  failed: ["failed", "bad"],
+  retrying: ["retrying", "warn"],
+  retried: ["retried", "warn"],
+  unfinished: ["unfinished", "info"],
+  succeeded: ["succeeded", "good"],
+  expired: ["expired", "warn"],
+  withdrawn: ["withdrawn", "plain"],
+};
+export const jobBadge = (outcome) => badge(...(JOB_OUTCOMES[outcome] ?? [outcome]));
 const SENTENCES = {
   acked: "The group has handled it.",
   failed: "Its job failed, and is not tried again.",
@@ -90,8 +103,9 @@ export function story(topic, event) {
       h(
         "div",
         {},
-        outcome.failures.map((one, i) => attempt(one, i === outcome.failures.length - 1)),
+        outcome.failures.map((one) => attempt(one, outcome)),
       ),
+      outcome.attempts?.length > 0 && history(outcome.attempts),
     ),
   );
 }
@@ -124,11 +138,31 @@ function tools(topic, event, { group, state, letter_id, letter_state }) {
   );
 }
 
-function attempt(failed, isLast) {
+function history(attempts) {
+  const ending = ({ ended_as }) =>
+    Object.hasOwn(JOB_OUTCOMES, ended_as)
+      ? jobBadge(ended_as)
+      : badge(ended_as.replace("_", " "), ended_as === "started" ? "info" : "warn");
+  const took = ({ duration_ms, is_exact }) =>
+    duration_ms === null ? muted("–") : [!is_exact && muted("about "), elapsed(duration_ms)];
+  return table(attempts, [
+    ["Attempt", (one) => one.attempt],
+    ["Ending", ending],
+    ["Started", ({ started_ts }) => (started_ts ? moment(started_ts) : muted("–"))],
+    ["Duration", took, "number"],
+    ["Worker", (one) => workerName(one.worker), "rest"],
+  ]);
+}
+
+function attempt(failed, outcome) {
+  const isLast = failed === outcome.failures.at(-1);
+  // A failure that was reported with the ack does not count either.
+  const isReported = isLast && shown(outcome) !== outcome.state;
   const summary = [
     h("b", {}, `Attempt ${failed.attempt}`),
-    !failed.counts && !failed.error_type && badge("snoozed"),
+    !failed.counts && !failed.error_type && !isReported && badge("snoozed"),
     h("span.reason", {}, failed.reason || muted("no reason given")),
+    !failed.traceback && failed.error_place && muted(`at ${failed.error_place}`),
     muted(failed.worker && `${workerName(failed.worker)} · `, fromNow(failed.failed_ts)),
   ];
   if (!failed.traceback) return h("div.attempt", {}, summary);

@@ -1,7 +1,7 @@
 // The lists of a group's retrying and running events.
 
 import { get, path } from "./api.js";
-import { PREVIEW_BYTES, eventLink, preview } from "./content.js";
+import { PREVIEW_BYTES, contentColumn, eventLink, nameColumns } from "./content.js";
 import { h } from "./dom.js";
 import { withdrawButton } from "./events.js";
 import { selectable } from "./selection.js";
@@ -51,11 +51,12 @@ async function listOf(params, state, count) {
   const running = () =>
     table(rows, [
       id,
+      ...nameColumns(rows),
       attempt,
       ["Worker", ({ outcome }) => workerName(outcome.worker)],
       ["Started", ({ outcome }) => outcome.started_ts && fromNow(outcome.started_ts)],
       ["Was due", (event) => fromNow(event.schedule_ts)],
-      ["Payload", preview, "rest"],
+      contentColumn(rows),
       ["", stop, "actions"],
     ]);
   const retrying = () =>
@@ -63,9 +64,11 @@ async function listOf(params, state, count) {
       rows,
       [
         id,
+        ...nameColumns(rows),
         attempt,
         ["Due", ({ outcome }) => (outcome.next_ts ? fromNow(outcome.next_ts) : "now")],
         ["Last reason", ({ outcome }) => mono(outcome.failures.at(-1)?.reason ?? ""), "rest"],
+        ...(rows.some((row) => row.arguments) ? [["Arguments", (row) => mono(row.arguments ?? "")]] : []),
         [
           "",
           (event) => retry("Retry now", `${event.message_id} in ${topic}`, () => [event]),

@@ -2,7 +2,7 @@
 
 import { TOPICS_MAX, query } from "./api.js";
 import { h } from "./dom.js";
-import { moment, number, plural, relative } from "./format.js";
+import { inputTime, moment, number, plural, relative } from "./format.js";
 
 export const href = (view, params) => `#/${view}${query(params)}`;
 export const link = (text, view, params) => h("a", { href: href(view, params) }, text);
@@ -31,6 +31,13 @@ export const button = (text, onclick, tone = "plain") =>
   h(`button.${tone}`, { type: "button", onclick }, text);
 export const meter = (value, most) =>
   h("span.meter", {}, h("i", { style: `width:${(100 * value) / (most || 1)}%` }));
+
+export const timeInput = (name, ms) =>
+  h("input", { name, type: "datetime-local", step: 1, value: inputTime(ms) });
+
+/** Read a `timeInput`. Unchanged, it keeps its exact time, which is ambiguous when DST ends. */
+export const timeBound = (typed, ms) =>
+  typed && (Date.parse(typed) === Date.parse(inputTime(ms)) ? ms : Date.parse(typed));
 
 export const linkButton = (text, view, params) => h("a.button", { href: href(view, params) }, text);
 
