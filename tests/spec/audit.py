@@ -160,7 +160,11 @@ async def jobs(world, model):
         event = events[found["partition"], found["offset"]]
         expect("job's name", found.get("task"), event.content.task)
         endings = [_ending(model, group, event) for group in model.groups.values()]
-        expect("job's failure", found["outcome"] == "failed", "failed" in endings)
+        is_old = model.now - event.published > model.settings.window
+        if is_old and model.settings.cleanup == "compact" and found["outcome"] == "finished":
+            continue
+        if "failed" in (found["outcome"], *endings):
+            expect("job's failure", (found["outcome"], "failed" in endings), ("failed", True))
         if found["outcome"] == "succeeded":
             expect("job's success", [one for one in endings if one in {*UNFINISHED, "retried"}], [])
     counted = {

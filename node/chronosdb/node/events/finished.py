@@ -109,5 +109,7 @@ def _outcome(leader: Partition, group: str, position: int, marks: list[Mark]) ->
     state = settled_state(leader, group, position, marks)
     if state is None:
         return "retrying" if failure_lsns(marks) else "unfinished"
+    if state == "acked" and not marks and position < leader.events.compacted_end:
+        return "finished"  # Compaction keeps an event, but not the records of its failures.
     # An event that was acked before its job ran may have no ending yet.
     return _ENDED.get(state) or ended_as(leader, state, marks) or "unfinished"
