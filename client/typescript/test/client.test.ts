@@ -215,6 +215,22 @@ describe("pending events", { concurrency: true }, () => {
     );
   });
 
+  it("selects pending events by their job's name", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.publishMany(
+      topic,
+      ["a", "a", "b"].map((task) => ({ meta: { task }, json: 1, at: LATER })),
+    );
+    assert.equal(await db.countPending(topic, { task: "b" }), 1);
+    assert.equal((await db.cancelWhere(topic, { task: "a" })).count, 2);
+    const left = await all(db.pending(topic));
+    assert.deepEqual(
+      left.map(({ task }) => task),
+      ["b"],
+    );
+    assert.equal((await db.deadLetters.purge(topic, { task: "a", since: "now" })).count, 0);
+  });
+
   it("lists, retries and purges dead letters", async (t) => {
     const { db, topic } = await setUp(t);
     await db.publishMany(topic, numbered(3));
