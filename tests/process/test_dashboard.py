@@ -666,7 +666,7 @@ def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
     page.keyboard.press("1")
     see(page, re.compile(r"^5 pending events"))
     see(page, re.compile(r"^published[\d.]+$"))
-    page.keyboard.press("7")
+    page.keyboard.press("6")
     see(page, ": in sync")
     page.get_by_role("cell", name=re.compile(r"^\d+%$")).first.wait_for()
 

@@ -50,6 +50,7 @@ const MISSING = {
   load: () => empty("There is no such page", link("Go to the timeline", "timeline")),
 };
 const TABS = [...VIEWS].filter(([, view]) => !view.parent);
+const NUMBERED = TABS.filter(([name]) => name !== "jobs");
 const THEME = "chronos.theme";
 
 const [main, nav, search, offline, logout, theme, zone] = [
@@ -194,8 +195,9 @@ function onKey(press) {
     document.querySelector("dialog")
   )
     return;
-  const tab = TABS[press.key - 1];
+  const tab = NUMBERED[press.key - 1];
   if (tab) go(tab[0]);
+  else if (press.key === "j") go("jobs");
   else if (press.key === "/") search.elements.q.focus();
   else if (press.key === "r") load();
   else return;

@@ -362,9 +362,11 @@ const changeOne = (topic, event, when) =>
 
 export async function event(params) {
   const { topic, id } = params;
-  // During a rolling upgrade there are no stories yet.
+  const told = (where) => fetchEvent(topic, { ...params, ...where }, "story");
+  // A split may have moved the event. During a rolling upgrade there are no stories yet.
   const found =
-    (await fetchEvent(topic, params, "story").catch(nullIf(409))) ??
+    (params.offset && (await told().catch(nullIf(404, 409)))) ||
+    (await told({ partition: null, offset: null }).catch(nullIf(409))) ||
     (await fetchEvent(topic, params));
   const isQueued = found.groups?.some(({ state }) => state === "waiting");
   const isRetrying = found.groups?.some(({ state }) => state === "retrying");
