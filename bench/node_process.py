@@ -80,6 +80,11 @@ class NodeProcess:
     ) -> None:
         self.kill()
 
+    def check_running(self) -> None:
+        """Raise BenchError, with the end of its log, if the node has exited."""
+        if (code := self._process.poll()) is not None:
+            raise BenchError(f"the node exited with {code}: {self._stderr_tail()}")
+
     def stop(self) -> float:
         """Stop the node with SIGTERM and return the seconds it took.
 

@@ -58,7 +58,11 @@ def _measure(setup: Setup, name: str, share: float, seconds: float, lab: Lab) ->
             total_s = (len(_LOADS) + 0.25) * seconds + _RECOVERY_S
             watching = lab.start_long(partial(bystanders.watch, addresses, total_s), total_s)
             offering = lab.start_long(partial(_offer, addresses, name, seconds), total_s)
-            figures = {**offering.result(), **watching.result()}
+            try:
+                figures = {**offering.result(), **watching.result()}
+            finally:
+                for node in nodes:
+                    node.check_running()
         return figures | {"peak MB": max(node.peak_rss_bytes() for node in nodes) / 1e6}
 
 
