@@ -196,6 +196,17 @@ def test_purge_the_dead_letters_of_one_name(page, site):
     assert [letter.meta for letter in site.db.dlq.list("named")] == [{"task": "bill"}]
 
 
+@pytest.mark.long
+def test_a_filter_keeps_the_line_break_of_a_name(page, site):
+    site.db.create_topic("broken")
+    for name in ("x\ny", "xy"):
+        site.db.publish("broken", b"", meta={"task": name}, after="1d")
+    log_in(page, "events?topic=broken&task=x%0Ay")
+    page.get_by_role("button", name="Search", exact=True).click()
+    page.wait_for_url(re.compile("by=id"))
+    assert "task=x%0Ay" in page.url
+
+
 def test_turn_on_a_groups_history(page, site):
     site.db.create_topic("timed")
     site.db.create_group("timed", "g")

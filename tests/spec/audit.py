@@ -227,7 +227,9 @@ async def story(world, model, message_id, key):
         failures = [(one.attempt, one.reason) for one in found.failures]
         expect("story's failures", failures, model.failures(group, event))
         endings = {"acked": outcome.reported or "succeeded", "dead": "failed"}
-        expect("story's ending", found.ended_as, endings.get(found.state))
+        is_old = model.now - event.published > model.settings.window
+        if not (is_old and model.settings.cleanup == "compact" and found.ended_as is None):
+            expect("story's ending", found.ended_as, endings.get(found.state))
         _history(found, group, outcome)
 
 

@@ -144,7 +144,7 @@ def retry(
                 topic, ids=ids or None, rate=rate, progress=show, group=group, **_given(where)
             )
         )
-    _report(app, topic, ids, "retried", count)
+    _report(app, topic, ids, "retried", count, is_filtered=bool(group or _given(where)))
 
 
 @dlq.command()
@@ -173,7 +173,7 @@ def redrive(
     count = app.run(
         lambda db: db.dlq.redrive(topic, ids=chosen, rate=rate, group=group, **_given(where))
     )
-    _report(app, topic, ids, "redriven", count)
+    _report(app, topic, ids, "redriven", count, is_filtered=bool(group or _given(where)))
 
 
 @dlq.command()
@@ -199,7 +199,7 @@ def purge(
     confirm(f'Discard the selected dead letters of topic "{topic}"?', yes=yes)
     chosen = ids or None
     count = app.run(lambda db: db.dlq.purge(topic, ids=chosen, group=group, **_given(where)))
-    _report(app, topic, ids, "purged", count)
+    _report(app, topic, ids, "purged", count, is_filtered=bool(group or _given(where)))
 
 
 def _given(options: dict[str, Any]) -> dict[str, Any]:
@@ -213,17 +213,19 @@ def _require_selection(ids: tuple[str, ...], group: str | None, has_other: bool)
         )
 
 
-def _report(app: App, topic: str, ids: tuple[str, ...], outcome: str, count: int) -> None:
+def _report(
+    app: App, topic: str, ids: tuple[str, ...], outcome: str, count: int, *, is_filtered: bool
+) -> None:
     if ids and not count:
-        raise _not_found(topic, ids)
+        raise _not_found(topic, ids, " that matches the filters" if is_filtered else "")
     if app.json:
         app.output.json({"topic": topic, outcome: count})
     else:
         app.output.text([f"{outcome} {counted(count, 'dead letter')}"])
 
 
-def _not_found(topic: str, ids: tuple[str, ...] | list[str]) -> Failure:
-    return Failure(f'topic "{topic}" has no dead letter {", ".join(ids)}', Exit.NOT_FOUND)
+def _not_found(topic: str, ids: tuple[str, ...] | list[str], which: str = "") -> Failure:
+    return Failure(f'topic "{topic}" has no dead letter {", ".join(ids)}{which}', Exit.NOT_FOUND)
 
 
 def _line(app: App, letter: DeadLetter) -> None:

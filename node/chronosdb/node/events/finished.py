@@ -8,7 +8,13 @@ from itertools import groupby
 from typing import Final, NamedTuple, get_args
 
 from chronosdb.node.events.attempts import read_attempts
-from chronosdb.node.events.outcomes import ended_as, failure_lsns, read_failures, settled_state
+from chronosdb.node.events.outcomes import (
+    ended_as,
+    failure_lsns,
+    is_forgotten,
+    read_failures,
+    settled_state,
+)
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.outcomes import Mark
 from chronosdb.node.peers.task_messages import JobOutcome, Results
@@ -109,7 +115,7 @@ def _outcome(leader: Partition, group: str, position: int, marks: list[Mark]) ->
     state = settled_state(leader, group, position, marks)
     if state is None:
         return "retrying" if failure_lsns(marks) else "unfinished"
-    if state == "acked" and not marks and position < leader.events.compacted_end:
-        return "finished"  # Compaction keeps an event, but not the records of its failures.
+    if state == "acked" and is_forgotten(leader, position, marks):
+        return "finished"
     # An event that was acked before its job ran may have no ending yet.
     return _ENDED.get(state) or ended_as(leader, state, marks) or "unfinished"

@@ -64,6 +64,11 @@ def settled_state(
     return "acked" if position >= outcomes.known_from else "finished"
 
 
+def is_forgotten(leader: Partition, position: int, marks: Sequence[Mark]) -> bool:
+    """Tell whether compaction has kept an event, but perhaps not the records of its failures."""
+    return not marks and position < leader.events.compacted_end
+
+
 def ended_as(leader: Partition, state: str | None, marks: Sequence[Mark]) -> JobEnding | None:
     """Return `GroupOutcome.ended_as`, given an event's state and its own marks."""
     if state != "acked":
@@ -122,7 +127,8 @@ class OutcomeReader:
         has_failed = outcome.state in {"dead", "retrying"}
         if has_failed and self._leader.deliveries.failures.is_writing(group, position):
             outcome = GroupOutcome(group, "running")  # Its failure is not committed yet.
-        outcome = replace(outcome, ended_as=ended_as(self._leader, outcome.state, marks))
+        if not is_forgotten(self._leader, position, marks):
+            outcome = replace(outcome, ended_as=ended_as(self._leader, outcome.state, marks))
         for stop_ms, user in filter(None, (mark.stop_request for mark in marks)):
             outcome = replace(
                 outcome, stop_ts=self._leader.times.to_clock(stop_ms), stopped_by=user

@@ -16,10 +16,10 @@ import {
   empty,
   failure,
   field,
+  filterInput,
   fromNow,
   go,
   heading,
-  input,
   link,
   linkButton,
   mono,
@@ -143,7 +143,7 @@ function filters(topics, params) {
     ),
     stateOf(params) === "fired" &&
       field("Outcome", select({ name: "outcome", onchange }, outcomes, params.outcome)),
-    field("Job name", input("task", { value: params.task })),
+    field("Job name", filterInput("task", params.task)),
     field(
       "Search by",
       select(
@@ -156,7 +156,7 @@ function filters(topics, params) {
         params.by,
       ),
     ),
-    field("Value", h("input.wide", { name: "q", value: params.q, autocomplete: "off" })),
+    field("Value", filterInput("q", params.q, "input.wide")),
     h(
       "div.filters",
       {},

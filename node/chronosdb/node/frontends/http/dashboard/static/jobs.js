@@ -80,8 +80,11 @@ async function tables(topics, params, period) {
 function topicCard(data, params) {
   const { topic, tasks, since_ts, until_ts, more, uncounted } = data;
   const rows = params.topic ? tasks : tasks.slice(0, ROWS_OF_EACH);
+  // No filter selects only the events without a name.
   const fired = ({ task }, text, outcome) =>
-    link(text, "events", { topic, state: "fired", task, outcome, start: since_ts });
+    task || tasks.length === 1
+      ? link(text, "events", { topic, state: "fired", task, outcome, start: since_ts })
+      : text;
   const counted = (outcome) => (row) => {
     const count = row.outcomes[outcome];
     if (!count) return muted("0");

@@ -14,6 +14,7 @@ import {
   empty,
   failure,
   field,
+  filterInput,
   fromNow,
   go,
   heading,
@@ -192,8 +193,8 @@ function filters(params) {
   return h(
     "form.filters",
     { onsubmit: submitted(narrow) },
-    field("Job name", input("task", { value: params.task })),
-    field("Exact reason", h("input.wide", { name: "reason", value: params.reason, autocomplete: "off" })),
+    field("Job name", filterInput("task", params.task)),
+    field("Exact reason", filterInput("reason", params.reason, "input.wide")),
     field("Failed from", timeInput("since", params.since)),
     field("Failed before", timeInput("before", params.before)),
     h("button.primary", {}, "Filter"),
