@@ -202,8 +202,8 @@ def test_a_filter_keeps_the_line_break_of_a_name(page, site):
     for name in ("x\ny", "xy"):
         site.db.publish("broken", b"", meta={"task": name}, after="1d")
     log_in(page, "events?topic=broken&task=x%0Ay")
-    page.get_by_role("button", name="Search", exact=True).click()
-    page.wait_for_url(re.compile("by=id"))
+    page.select_option("[name=state]", "fired")
+    page.wait_for_url(re.compile("state=fired"))
     assert "task=x%0Ay" in page.url
 
 
