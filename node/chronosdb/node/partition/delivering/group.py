@@ -132,7 +132,7 @@ class Group:
     _turn: int = 0
     _former_turn: int = 0
     #: While it waits for members: the partition's end positions, and when each was first seen.
-    _arrivals: list[tuple[int, float]] = field(default_factory=list)
+    _arrivals: list[tuple[int, float]] | None = None
 
     @property
     def grace(self) -> Grace:
@@ -250,7 +250,7 @@ class Group:
         """Return about when the next event began to wait. A fair group only takes turns."""
         end = self.host.committer.end_position
         unsent = self.queue.lag(end) - self.queue.leased
-        arrivals = self._arrivals
+        arrivals = self._arrivals = self._arrivals or []
         del arrivals[: bisect_right(arrivals, (end - unsent, inf))]
         if not unsent or self.rules.queue is FairQueue:
             return inf
