@@ -48,12 +48,13 @@ class StopSignal:
 
     def may_have_broken_task(self) -> bool:
         """Tell whether the signal may be why a task has just failed."""
-        if self._loop is not None and not self.has_arrived and _reaped() != self._older:
+        if self._loop is not None and not self.has_arrived and self._has_recent_children():
             self._wait_for_signal(self._loop)
         return self.has_arrived and self._met_children.result()
 
     def _wait_for_signal(self, loop: asyncio.AbstractEventLoop) -> None:
-        if loop.time() >= self._hurry_until_s:
+        # A child that lives on, such as a fork server, may have lost one of its own.
+        if loop.time() >= self._hurry_until_s and _reaped() != self._older:
             wait([self._met_children], _LEAD_S)
             self._hurry_until_s = loop.time() + _HURRY_S
             return
