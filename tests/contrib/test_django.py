@@ -718,7 +718,7 @@ def test_any_relay_creates_a_queue_with_its_layout(jobs, bare, db, fair):
         result = jobs.echo.using(priority=1).enqueue()
         drain(db, Table(adapt(connections["default"])))
     topic = f"{bare.prefix}.default.high"
-    assert db.get(topic, result.id).meta == {}
+    assert db.get(topic, result.id).meta == {"task": "tests.contrib.django_jobs.echo"}
     assert db.topic(topic).partitions == 2
     assert db.group(topic, "django").mode == "fair"
 
