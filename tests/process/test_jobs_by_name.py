@@ -147,7 +147,9 @@ def test_from_the_first_page_to_a_failure_and_a_cancel_of_its_name(page, site):
         see(page, name)
     [failing] = page.locator("tr", has=page.locator(".badge.bad")).all()
     name, runs, succeeded, failed, *_, longest, _ = failing.locator("td").all_inner_texts()
-    assert (name, runs, succeeded, failed) == ("shop.charge", "3", "0", "3")
+    assert name == "shop.charge"
+    assert runs == failed == "3"
+    assert succeeded == "0"
     assert longest.endswith("s")
     failing.locator(".badge.bad").click()
     see(page, "2, {'city': 'Zürich'}")
