@@ -48,6 +48,8 @@ async def _first(leader: Partition, request: TallyTasks, end: int) -> tuple[int,
     most = min(_OUTCOMES_MAX // max(1, len(leader.groups)), _BYTES_MAX // events.event_bytes)
     start = max(wanted, end - max(1, min(request.limit, most)), events.compacted_end)
     follows_deleted = 0 < start <= leader.first_position
+    if wanted < end <= events.compacted_end:  # Compaction has passed over all of them.
+        return start, leader.times.to_clock(leader.history().state.applied_ms)
     if start >= end or (start == wanted and not follows_deleted):
         return start, None
     [(_, fired_ms)] = await events.in_thread(partial(events.reader().fire_times, start, start + 1))
