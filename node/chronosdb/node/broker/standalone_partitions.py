@@ -100,7 +100,7 @@ class StandalonePartitions(PartitionManager):
             await self._stopping.wait()
 
     async def _open_each(self, queue: Iterator[Stored]) -> None:
-        """Open deferred partitions. This task's errors end the node, whoever asked."""
+        """Open deferred partitions. An error ends the node, also if a request has led to it."""
         for info, index in queue:
             key = info.id, index
             if key in self._deferred and not self._stopping.is_set():
