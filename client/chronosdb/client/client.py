@@ -30,6 +30,7 @@ from chronosdb.client.consuming.reporting import Reporting
 from chronosdb.client.consuming.reports import Reports
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
+from chronosdb.client.joining import join_group
 from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
@@ -975,7 +976,7 @@ class Client:
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: Mode = "ordered",
+        mode: Mode | None = None,
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
@@ -994,6 +995,7 @@ class Client:
             mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
                 event to any member; "keyed" does too, but only after the previous event of the same
                 key was acked, dead-lettered or expired; "fair" is "shared" with keys taking turns.
+                By default, an existing group keeps its mode, and a new one is "ordered".
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
             max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
                 the attempt has failed. The default is ten ack timeouts, and the minimum is one.
@@ -1010,7 +1012,40 @@ class Client:
         Raises:
             InvalidArgument: an argument is invalid.
             NotFound: no such topic.
+            Conflict: the group exists with another `mode`, or belongs to Kafka consumers.
         """
+        subscribe = partial(
+            self._subscribe,
+            topic,
+            group,
+            credits=credits,
+            start=start,
+            max_runtime=max_runtime,
+            buffer_bytes=buffer_bytes,
+            max_stall=max_stall,
+            slots=slots,
+            reserves=reserves,
+        )
+        joining = join_group(subscribe, self.group, topic, group, mode, if_new="ordered")
+        async with joining as events:
+            yield events
+
+    @asynccontextmanager
+    async def _subscribe(
+        self,
+        topic: str,
+        group: str,
+        *,
+        mode: Mode,
+        credits: int,  # noqa: A002 - as in `consume`
+        start: Time,
+        max_runtime: Duration | None,
+        buffer_bytes: int,
+        max_stall: Duration,
+        slots: int | None,
+        reserves: bool,
+    ) -> AsyncIterator[Subscription]:
+        """Join a group that is new or has the given mode; see `consume`."""
         options = SubscriptionOptions(
             check_name("topic", topic),
             check_name("group", group),

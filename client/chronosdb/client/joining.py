@@ -1,36 +1,45 @@
-"""Joining a group in whatever mode it has, as workers and `chronos consume` do by default."""
+"""Joining a group in whatever mode it has, as consumers and workers do by default."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
-from typing import Any, Final
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import Final, TypeAlias
 
-from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.errors import Conflict
+from chronosdb.wire.messages import GroupInfo
 
 log: Final = logging.getLogger(__name__)
+
+_Consume: TypeAlias = Callable[..., AbstractAsyncContextManager[Subscription]]
+_Describe: TypeAlias = Callable[[str, str], Awaitable[GroupInfo]]
 
 
 @asynccontextmanager
 async def join_group(
-    db: Client, topic: str, group: str, mode: Mode | None, *, if_new: Mode, **options: Any
+    consume: _Consume,
+    describe: _Describe,
+    topic: str,
+    group: str,
+    mode: Mode | None,
+    *,
+    if_new: Mode,
 ) -> AsyncIterator[Subscription]:
-    """Consume as `Client.consume` does. Without `mode`, a new group gets the mode `if_new`."""
-    consume = partial(db.consume, topic, group=group, **options)
+    """Enter `consume(mode=...)`. Without `mode`, use the group's own, or `if_new` for a new one."""
     async with AsyncExitStack() as stack:
         try:
-            events = await stack.enter_async_context(consume(mode=mode or if_new))
+            events = await stack.enter_async_context(consume(mode=if_new if mode is None else mode))
         except Conflict:
             if mode is not None:
                 raise
-            existing = (await db.group(topic, group)).mode
+            existing = (await describe(topic, group)).mode
             if existing == "kafka":
-                message = f'group "{group}" belongs to Kafka consumers: choose another group'
+                message = (
+                    f'group "{group}" has the mode kafka, for Kafka consumers: choose another group'
+                )
                 raise Conflict(message) from None
             events = await stack.enter_async_context(consume(mode=existing))
             if existing == "ordered":

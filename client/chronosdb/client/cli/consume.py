@@ -23,7 +23,6 @@ from chronosdb.client.cli.values import (
     json_meta,
     parsed_by,
 )
-from chronosdb.client.joining import join_group
 from chronosdb.common.arguments import MODES
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.limits import MAX_CREDITS
@@ -98,8 +97,8 @@ def consume(
     allowed = min(_CREDITS, count or _CREDITS) if ack or count is None else count
 
     async def read(db: Client) -> None:
-        async with join_group(
-            db, topic, group, mode, if_new="ordered", credits=allowed, start=start
+        async with db.consume(
+            topic, group=group, mode=mode, credits=allowed, start=start
         ) as events:
             try:
                 return await _print(app, topic, events, count=count, idle_s=idle_s, ack=ack)

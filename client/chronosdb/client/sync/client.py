@@ -481,7 +481,7 @@ class SyncClient(SyncWrapper[Client]):
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: Mode = "ordered",
+        mode: Mode | None = None,
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,

@@ -178,12 +178,10 @@ class Supervisor:
                         handler.start,
                         handler.group_rate,
                     )
-                subscription = join_group(
-                    self._db,
+                consume = partial(
+                    self._db.consume,
                     handler.topic,
-                    handler.group,
-                    handler.mode,
-                    if_new="shared",
+                    group=handler.group,
                     credits=handler.credits,
                     start=handler.start,
                     max_runtime=handler.timeout_s + self._margin_s,
@@ -194,6 +192,14 @@ class Supervisor:
                     # A handler of higher priority needs its next events in the buffer already.
                     # Otherwise other handlers would take its turns while it waits for them.
                     slots=handler.concurrency * (2 if handler.priority > lowest else 1),
+                )
+                subscription = join_group(
+                    consume,
+                    self._db.group,
+                    handler.topic,
+                    handler.group,
+                    handler.mode,
+                    if_new="shared",
                 )
                 self._subscriptions.append(await stack.enter_async_context(subscription))
                 log.info("%s handles %s in group %s", handler.name, handler.topic, handler.group)
