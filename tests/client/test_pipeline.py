@@ -81,8 +81,17 @@ async def test_a_batch_outlasts_the_timeout_of_an_earlier_one(node, db):
 
 
 @on_fake_node
+async def test_an_event_of_a_refused_batch_learns_that_only_its_time_differs(node, db):
+    node.script(m.Publish, fails_with(ids_taken(["b"], is_batch=True, only_time=True)))
+    async with db.publisher("orders") as publisher:
+        _, refused = [await publisher.send(b"", message_id=name) for name in "ab"]
+        with pytest.raises(Conflict, match="another due time or expiry, so this event"):
+            await refused
+
+
+@on_fake_node
 async def test_a_conflict_does_not_say_that_the_other_events_failed(node, db):
-    node.script(m.Publish, fails_with(ids_taken(["b"])))
+    node.script(m.Publish, fails_with(ids_taken(["b"], is_batch=True)))
     async with db.publisher("orders") as publisher:
         stored, refused = [await publisher.send(b"", message_id=name) for name in "ab"]
         with pytest.raises(Conflict, match="so this event was not stored"):

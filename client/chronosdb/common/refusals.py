@@ -17,7 +17,8 @@ def refused_ids(error: ChronosError, ids: Iterable[str | None]) -> dict[str | No
     times = Counter(ids)
     names = [name for name in named if times[name] == 1] if isinstance(named, list) else []
     if isinstance(error, Conflict):
-        return {name: ids_taken([name], "this event") for name in names}
+        retimed = error.details.get("message_id") if error.details.get("only_time") else None
+        return {name: ids_taken([name], only_time=name == retimed) for name in names}
     if isinstance(error, InvalidArgument) and (reason := error.details.get("reason")):
         return {name: InvalidArgument(reason) for name in names}
     return {}

@@ -419,11 +419,13 @@ class EventBatch:
         relative = (self.flags[i] | other.flags[j]) & RELATIVE or NOW in {self.due[i], other.due[j]}
         times = (self.due[i], self.expires(i))
         theirs = (other.due[j], other.expires(j))
-        return (
-            (bool(relative) or times == theirs)
-            and (self.key(i), self.payload(i)) == (other.key(j), other.payload(j))
-            and same_headers(self.meta(i), other.meta(j))
-        )
+        return (bool(relative) or times == theirs) and self.same_body(i, other, j)
+
+    def same_body(self, i: int, other: EventBatch, j: int) -> bool:
+        """Return whether two events have the same key, payload and headers, whatever their times."""
+        if (self.key(i), self.payload(i)) != (other.key(j), other.payload(j)):
+            return False
+        return same_headers(self.meta(i), other.meta(j))
 
 
 #: The fixed-width columns, in wire order.

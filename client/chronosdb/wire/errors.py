@@ -131,10 +131,26 @@ def error_from_wire(
     return error
 
 
-def ids_taken(message_ids: Sequence[str], refused: str = "the batch") -> Conflict:
-    """Build the error for message ids that were already published with different content."""
+def ids_taken(
+    message_ids: Sequence[str], *, is_batch: bool = False, only_time: bool = False
+) -> Conflict:
+    """Build the error for message ids that were already published with different content.
+
+    `only_time` says that the first id's event differs in nothing but its due time or expiry. The
+    error names no other field, because a user who may only publish could guess them one by one.
+    """
+    difference = "other content (payload, key, headers or times)"
+    advice = ""
+    if only_time:
+        difference = "another due time or expiry"
+        advice = " A delay is safe to repeat, but a time that is computed anew is not."
+    refused = "the batch" if is_batch else "this event"
+    details: dict[str, Any] = {"message_id": message_ids[0], "message_ids": list(message_ids)}
+    if only_time:
+        details["only_time"] = True
     return Conflict(
-        f"message id {message_ids[0]!r} was published before with other content, so {refused} was"
-        " not stored. Use a new id, or publish with replace=True (--replace) to replace the event",
-        details={"message_id": message_ids[0], "message_ids": list(message_ids)},
+        f"message id {message_ids[0]!r} was published before with {difference}, so {refused} was"
+        f" not stored.{advice} Use a new id"
+        ", or publish with replace=True (--replace) to replace the event",
+        details=details,
     )

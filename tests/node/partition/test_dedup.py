@@ -77,6 +77,20 @@ async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_s
     assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
 
 
+@pytest.mark.parametrize(
+    ("events", "text"),
+    [
+        ([event("a", FAR_MS + 1)], "another due time or expiry, so this event was not stored"),
+        ([event("a", FAR_MS + 1, b"two")], r"other content \(payload, .*\), so this event was not"),
+        ([event("b"), event("a", FAR_MS + 1)], "another due time or expiry, so the batch was not"),
+    ],
+)
+async def test_a_conflict_says_what_differs_and_what_was_refused(client, events, text):
+    await client.publish(event("a", FAR_MS))
+    with pytest.raises(Conflict, match=text):
+        await client.publish(*events)
+
+
 @pytest.mark.long
 async def test_a_conflict_lists_a_bounded_number_of_ids(client):
     """The ids are invalid UTF-8, which makes them longer as text."""

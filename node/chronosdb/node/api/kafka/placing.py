@@ -98,7 +98,8 @@ class Placer:
         if origin.has_ids:
             clashes = await self._follow_repeats(topic, index, effects, places)
             if checks and clashes:
-                raise ids_taken([batch.message_id(i).decode(errors="replace") for i in clashes])
+                names = [batch.message_id(i).decode(errors="replace") for i in clashes]
+                raise ids_taken(names, is_batch=batch.count > 1)
         routed = defaultdict[int, list[int]](list)
         for row, place in enumerate(places):
             routed[place].append(row)

@@ -172,9 +172,11 @@ class EffectPlan:
         due_ms = self._due_ms[i]
         staging = self._staging
         if verb == Verb.PUBLISH and offset is not None:
-            duplicate = staging.is_duplicate(offset, self._existing(i, offset))
+            existing = self._existing(i, offset)
+            duplicate = staging.is_duplicate(offset, existing)
             if duplicate is None:
-                raise ids_taken([self._ids[i].decode(errors="replace")])
+                only_time = staging.differs_only_in_time(offset, existing)
+                raise ids_taken([self._ids[i].decode(errors="replace")], only_time=only_time)
             if duplicate:
                 return
         is_pending = offset is not None and self._is_pending(offset)

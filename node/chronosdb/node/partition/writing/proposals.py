@@ -226,11 +226,16 @@ class PublishProposal:
         for i, (message_id, offset) in enumerate(zip(ids, known, strict=True)):
             if offset is not None and (duplicate := self._repeats(staging, i, offset)) is not False:
                 if duplicate is None:
-                    raise ids_taken(self._conflicts(staging, ids, known, i))
+                    raise ids_taken(
+                        self._conflicts(staging, ids, known, i),
+                        is_batch=batch.count > 1,
+                        only_time=staging.differs_only_in_time(offset, self._existing[i, offset]),
+                    )
                 offsets.append(offset)
             elif (original := first_with.setdefault(message_id, i)) != i:
                 if not batch.same_content(i, batch, original):
-                    raise ids_taken([_text(message_id)])
+                    only_time = batch.same_body(i, batch, original)
+                    raise ids_taken([_text(message_id)], is_batch=True, only_time=only_time)
                 offsets.append(offsets[original])
             else:
                 offsets.append(staging.next_offset + len(new))

@@ -39,6 +39,8 @@ class Existing(NamedTuple):
 
     same_content: bool
     same_due: bool
+    #: Whether the key, payload and headers are the same.
+    same_body: bool
     #: The stored event's expiry time and key.
     expires_ms: int | None
     key: bytes | None
@@ -48,9 +50,9 @@ class Existing(NamedTuple):
     @classmethod
     def of(cls, published: EventBatch, i: int, stored: EventBatch, row: int) -> Existing:
         same_due = published.due[i] == stored.due[row]
-        return cls(
-            published.same_content(i, stored, row), same_due, stored.expires(row), stored.key(row)
-        )
+        same_content = published.same_content(i, stored, row)
+        same_body = same_content or published.same_body(i, stored, row)
+        return cls(same_content, same_due, same_body, stored.expires(row), stored.key(row))
 
 
 class Staging(Struct):
@@ -141,6 +143,10 @@ class Staging(Struct):
         if self.state.dedup.is_reserved(offset):
             return same or None
         return same and existing.same_due
+
+    def differs_only_in_time(self, offset: int, existing: Existing) -> bool:
+        """Tell whether a publish conflicts with the event at `offset` only by due time or expiry."""
+        return existing.same_body and self.state.may_show(offset)
 
     def has_group(self, name: str) -> bool:
         """Tell whether a consumer group exists, including staged changes."""
