@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from types import EllipsisType
@@ -98,7 +98,7 @@ from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode, Until
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -174,6 +174,7 @@ class Client:
         min_insync: int | None = None,
         acks: AckLevel | None = None,
         retention: Duration | None = None,
+        exist_ok: bool = False,
         **settings: int | str,
     ) -> TopicInfo:
         """Create a topic, or return it if it exists with the same partitions and settings.
@@ -185,18 +186,25 @@ class Client:
             min_insync: The minimum number of in-sync replicas.
             acks: The default acknowledgement level; see `publish`.
             retention: The age in seconds after which fully consumed events may be deleted.
+            exist_ok: Return an existing topic as it is, even if its partitions or settings differ.
             **settings: Further settings such as `max_attempts`; see docs/operations.md.
 
         Raises:
-            Conflict: the topic exists with different partitions or settings. Values that it had
-                before an `update_topic` are accepted.
+            Conflict: the topic exists with different partitions or settings, and `exist_ok` is not
+                set. Values that it had before an `update_topic` are accepted.
             InvalidArgument: the name or a setting is invalid.
         """
         check_name("topic", name)
         check_partitions(partitions)
         safety = check_safety(replication, min_insync, acks)
         checked = {**check_settings(settings, retention), **safety}
-        reply = await self._cluster.call(m.CreateTopic(0, name, partitions, checked))
+        try:
+            reply = await self._cluster.call(m.CreateTopic(0, name, partitions, checked))
+        except Conflict:
+            if exist_ok:
+                with suppress(NotFound):  # Then the conflict has another cause.
+                    return await self.topic(name)
+            raise
         self._cluster.update_topic(reply)
         if reply.created and (warning := window_warning(name, checked, reply.topic.settings)):
             warnings.warn(warning, RetentionWarning, stacklevel=2)

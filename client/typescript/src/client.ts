@@ -13,7 +13,10 @@ import { graceMs, type CloseOptions, type Handler, type WorkerOptions } from "./
 import { Worker } from "./worker/worker.js";
 
 export type Topic = Schemas["TopicInfo"];
-export type TopicOptions = Body<"PUT /topics/{topic}">;
+export type TopicOptions = Body<"PUT /topics/{topic}"> & {
+  /** Return an existing topic as it is, even if its partitions or settings differ. */
+  exist_ok?: boolean | undefined;
+};
 export type GroupControls = Schemas["GroupControls"];
 export type GroupOptions = Body<"PUT /topics/{topic}/groups/{group}">;
 export type CancelOutcome = "cancelled" | "partly_cancelled" | "already_fired" | "not_found";
@@ -71,8 +74,17 @@ export class Client {
 
   /** Create a topic, or confirm that an identical one exists. */
   async createTopic(topic: string, options: TopicOptions = {}): Promise<Topic> {
-    checkFields("the options", options, ["partitions", "settings"]);
-    return this.#api.call("PUT /topics/{topic}", { path: { topic }, body: options });
+    checkFields("the options", options, ["partitions", "settings", "exist_ok"]);
+    const { exist_ok, ...body } = options;
+    try {
+      return await this.#api.call("PUT /topics/{topic}", { path: { topic }, body });
+    } catch (error) {
+      if (!(exist_ok && error instanceof ChronosError && error.code === "conflict")) throw error;
+      // If there is no such topic, the conflict has another cause.
+      return this.topic(topic).catch((failure: unknown) => {
+        throw failure instanceof ChronosError && failure.code === "not_found" ? error : failure;
+      });
+    }
   }
 
   topic(topic: string): Promise<Topic> {

@@ -6,6 +6,14 @@ import { all, Cable, client, fails, given, numbered, setUp, until } from "./supp
 
 const LATER = Date.UTC(2200, 0, 1);
 
+describe("creating a topic", () => {
+  it("accepts other partitions only with exist_ok", async (t) => {
+    const { db, topic } = await setUp(t, { partitions: 4 });
+    await fails(db.createTopic(topic), "conflict");
+    assert.equal((await db.createTopic(topic, { exist_ok: true })).partitions, 4);
+  });
+});
+
 describe("publishing", { concurrency: true }, () => {
   it("stores an event as it was given", async (t) => {
     const { db, topic } = await setUp(t);

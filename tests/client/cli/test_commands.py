@@ -81,6 +81,7 @@ def test_an_unknown_topic_is_not_found(chronos) -> None:
 
 def test_recreating_a_topic_with_other_partitions_is_a_conflict(chronos) -> None:
     chronos("topic create orders --partitions 2", code=Exit.CONFLICT)
+    chronos("topic create orders --partitions 2 --exist-ok")
 
 
 # ---- publish one -----------------------------------------------------------------------------------

@@ -48,6 +48,13 @@ async def test_create_topic_accepts_former_values_only(autojump_clock):
                 await db.create_topic("t", **other)
 
 
+async def test_exist_ok_leaves_a_different_topic_as_it_is(autojump_clock):
+    async with standalone(autojump_clock) as (_, db):
+        created = await db.create_topic("other", 3, max_attempts=20, exist_ok=True)
+        assert created.partitions == 3
+        assert await db.create_topic("other", exist_ok=True) == created
+
+
 def test_former_settings_survive_a_snapshot():
     state = ClusterState()
     restored = ClusterState()

@@ -34,7 +34,7 @@ def _parse_setting(text: str) -> tuple[str, int | str]:
             "the number of partitions can be set only with `topic create --partitions`, and raised"
             " with `topic split`"
         )
-    if name in {"self", "name", "reset"}:
+    if name in {"self", "name", "reset", "exist_ok"}:
         raise ValueError(f'"{name}" is not a topic setting; see --help for the list')
     return (name, value) if name == "acks" else parse_setting(text)
 
@@ -77,15 +77,22 @@ def topic() -> None:
     callback=parsed_by(_parse_setting),
     help="Override a node default for this topic; see the list below. Repeatable.",
 )
+@click.option(
+    "--exist-ok",
+    is_flag=True,
+    help="Leave an existing topic as it is, even if its partitions or settings differ.",
+)
 @pass_app
-def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:
+def create(
+    app: App, /, name: str, partitions: int, settings: _Settings, *, exist_ok: bool, **safety: Any
+) -> None:
     """Create the topic NAME.
 
     This also succeeds if the topic already exists with the same partitions and settings.
     """
     given: dict[str, Any] = dict(settings)
     given.update({word: value for word, value in safety.items() if value is not None})
-    _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
+    _show(app, app.run(lambda db: db.create_topic(name, partitions, exist_ok=exist_ok, **given)))
 
 
 @topic.command(epilog=_SETTINGS_HELP)

@@ -374,6 +374,7 @@ class SyncClient(SyncWrapper[Client]):
         min_insync: int | None = None,
         acks: AckLevel | None = None,
         retention: Duration | None = None,
+        exist_ok: bool = False,
         **settings: int | str,
     ) -> TopicInfo:
         """Create a topic unless an identical one exists; see `Client.create_topic`."""
@@ -382,6 +383,7 @@ class SyncClient(SyncWrapper[Client]):
             self._wrapped.create_topic,
             name,
             partitions,
+            exist_ok=exist_ok,
             replication=replication,
             min_insync=min_insync,
             acks=acks,
