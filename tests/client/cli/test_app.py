@@ -64,6 +64,19 @@ def test_every_visible_option_has_help() -> None:
             commands += [command.get_command(ctx, name) for name in command.list_commands(ctx)]
 
 
+@pytest.mark.long
+def test_no_list_of_commands_cuts_a_description_short() -> None:
+    lines = []
+    groups = [chronos]
+    while groups:
+        group = groups.pop()
+        ctx = click.Context(group, terminal_width=78)
+        lines += group.get_help(ctx).partition("\nCommands:\n")[2].splitlines()
+        inner = [group.get_command(ctx, name) for name in group.list_commands(ctx)]
+        groups += [command for command in inner if isinstance(command, click.Group)]
+    assert [line for line in lines if line.endswith("...")] == []
+
+
 def test_an_unknown_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["topics"]) is Exit.USAGE
     assert capsys.readouterr().err.startswith(

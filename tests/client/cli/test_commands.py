@@ -268,7 +268,7 @@ def test_consume_stops_at_the_count(chronos, broker) -> None:
     line = chronos("consume orders --group g --count 3").lines[2]
     assert re.fullmatch(r"1970-01-01T00:00:00.005Z  \+\d+ms  0/2  2  key=k  p2", line)
     assert acked(chronos) == 3
-    assert broker.options == {"group": "g", "credits": 3, "mode": "ordered", "start": "earliest"}
+    assert broker.options == {"group": "g", "credits": 3, "mode": None, "start": "earliest"}
 
 
 @pytest.mark.long

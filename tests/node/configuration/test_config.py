@@ -441,3 +441,10 @@ def test_an_optional_file_is_needed_without_variables():
 def test_an_unreadable_optional_file_is_not_skipped():
     with pytest.raises(ConfigError, match="cannot read node"):
         with_optional_file(PermissionError(), CHRONOS_RACK="a")
+
+
+def test_the_help_shows_the_usual_options_first_and_each_setting_once():
+    text = CliRunner().invoke(node_command(print), ["--help"]).output
+    flags = [line.split()[0] for line in text.splitlines() if line.startswith("  --")]
+    assert flags[:4] == ["--data-dir", "--listen", "--http", "--workers"]
+    assert {flags.count(one.flag) for one in SETTINGS} == {1}

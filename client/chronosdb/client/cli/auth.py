@@ -166,7 +166,7 @@ def delete_role(app: App, name: str) -> None:
 @_grants_argument
 @pass_app
 def grant(app: App, name: str, grants: tuple[str, ...]) -> None:
-    """Give a user grants or roles, such as publish:orders or role:billing."""
+    """Give a user grants (publish:orders) or roles (role:billing)."""
     updated = app.run(lambda db: db.auth.grant(name, *grants))
     _report(app, _user_json(updated), f"user {name} has {' '.join(updated.grants)}")
 

@@ -20,7 +20,7 @@ from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time, j
 @click.option("--key", help="The event's key, to search one partition instead of all.")
 @pass_app
 def get(app: App, topic: str, message_id: str, key: str | None) -> None:
-    """Show the contents of an event, and what became of it in each group."""
+    """Show an event, and what became of it in each group."""
     raw_key = None if key is None else os.fsencode(key)
 
     async def look_up(db: Client) -> Story | None:

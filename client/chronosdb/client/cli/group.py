@@ -28,7 +28,7 @@ from chronosdb.wire.choices import Mode
 
 @click.group(cls=Group)
 def group() -> None:
-    """Create, inspect, pause, limit, reset and delete consumer groups."""
+    """Create, inspect, control, reset and delete consumer groups."""
 
 
 @group.command()
@@ -51,7 +51,7 @@ def group() -> None:
 @tz_option
 @pass_app
 def create(app: App, topic: str, name: str, mode: Mode | None, start: str | int) -> None:
-    """Create a group before its consumers start, so that retention keeps its events.
+    """Create a group in advance, so that retention keeps its events.
 
     This also succeeds if the group already exists with the same mode.
     """
@@ -129,7 +129,7 @@ def update(
 @click.argument("member")
 @pass_app
 def evict(app: App, topic: str, name: str, member: str) -> None:
-    """Disconnect a member that is frozen or gone, so that its events go to the other members.
+    """Disconnect a frozen or lost member, so that others get its events.
 
     MEMBER is a name from `chronos group show` or `chronos cluster status`. Its running jobs start
     again elsewhere, unless the process is alive and reconnects at once.

@@ -49,7 +49,7 @@ _LEFT_ALONE: Final = {
 
 @click.group(cls=Group)
 def pending() -> None:
-    """List, count, cancel, restore and reschedule unfired events."""
+    """List, move, cancel and restore events; stop running jobs."""
 
 
 def _filter_options(command: F) -> F:
@@ -172,7 +172,7 @@ def cancel(
     running: bool,
     yes: bool,
 ) -> None:
-    """Cancel pending events of TOPIC.
+    """Cancel pending events of TOPIC, or queued and running ones.
 
     Select one event by ID, or many with --task, --start, --end, --key or --all. On a terminal, the
     command asks before it cancels more than one event.

@@ -80,19 +80,18 @@ def topic() -> None:
 @click.option(
     "--exist-ok",
     is_flag=True,
+    default=None,
     help="Leave an existing topic as it is, even if its partitions or settings differ.",
 )
 @pass_app
-def create(
-    app: App, /, name: str, partitions: int, settings: _Settings, *, exist_ok: bool, **safety: Any
-) -> None:
+def create(app: App, /, name: str, partitions: int, settings: _Settings, **options: Any) -> None:
     """Create the topic NAME.
 
     This also succeeds if the topic already exists with the same partitions and settings.
     """
     given: dict[str, Any] = dict(settings)
-    given.update({word: value for word, value in safety.items() if value is not None})
-    _show(app, app.run(lambda db: db.create_topic(name, partitions, exist_ok=exist_ok, **given)))
+    given.update({word: value for word, value in options.items() if value is not None})
+    _show(app, app.run(lambda db: db.create_topic(name, partitions, **given)))
 
 
 @topic.command(epilog=_SETTINGS_HELP)

@@ -23,7 +23,7 @@ def upgrade() -> None:
 @upgrade.command()
 @pass_app
 def status(app: App) -> None:
-    """Show the feature level (data format version) of the cluster and each node."""
+    """Show the cluster's and each node's feature level (data format)."""
     _show(app, app.run(lambda db: db.cluster.upgrade_status()))
 
 

@@ -135,7 +135,7 @@ class Supervisor:
                 self._scope_type = PlainScope
             await self._run_with_startup_retry(handlers, StartupRetry(self._now, busy_wait_s))
         if self._outer_scope.cancelled_caught:
-            log.warning("no node answered in the grace period: events may be delivered again")
+            log.warning("no node answered in the shutdown grace: events may be delivered again")
         if self._error is not None:
             raise self._error
         if not (self._is_stop_requested or self._stopping.is_set()):
@@ -211,7 +211,7 @@ class Supervisor:
                     await self._consume(handlers)
                 self._consumers.clear()
                 if self._scope.cancelled_caught:
-                    log.warning("the grace period is over: unfinished events were released")
+                    log.warning("the shutdown grace is over: unfinished events were released")
                 # Handlers may have been slow to unwind, so the time to leave starts now at the
                 # earliest.
                 self._outer_scope.deadline = max(self._scope.deadline, self._now()) + _LEAVE_S

@@ -60,7 +60,7 @@ def init(app: App, dsn: str) -> None:
 @click.option("--http", metavar="HOST:PORT", help="Serve Prometheus /metrics.")
 @pass_app
 def run(app: App, dsn: str, poll_ms: int, http: str | None) -> None:
-    """Relay each committed row once and in order, until SIGTERM or Ctrl-C.
+    """Relay each committed row once and in order, until stopped.
 
     Creates the table if it is missing. Once started, it waits out outages of either database.
     Several relays can serve one PostgreSQL table, if they connect to ChronosDB as the same user.
@@ -93,7 +93,7 @@ def run(app: App, dsn: str, poll_ms: int, http: str | None) -> None:
 @_dsn
 @pass_app
 def status(app: App, dsn: str) -> None:
-    """Show the backlog, and the first 100 parked rows with their reasons."""
+    """Show the backlog, and the first 100 parked rows with reasons."""
     with _table(dsn) as table:
         backlog = table.backlog()
         parked = table.parked(_PARKED_SHOWN)
@@ -118,7 +118,7 @@ def status(app: App, dsn: str) -> None:
 @_dsn
 @pass_app
 def retry(app: App, dsn: str) -> None:
-    """Have the parked rows relayed again, after you have removed the cause."""
+    """Relay the parked rows again, after you have removed the cause."""
     with _table(dsn) as table:
         count = table.retry()
     _report(app, f"parked rows that wait again: {count}", {"retried": count})

@@ -83,7 +83,7 @@ export class Calls {
   /** Abort all calls, and release each event once its call has cleaned up. */
   interrupt(): void {
     for (const [lease, call] of this.#calls) {
-      const reason = new ChronosError("closed", "the worker's grace period ended during the call");
+      const reason = new ChronosError("closed", "the shutdown grace ended during the call");
       this.#end(lease, call, INTERRUPTED, reason);
     }
   }

@@ -42,7 +42,9 @@ _POLL_S: Final = 0.5
 @yes_option
 @pass_app
 def replace_disk(app: App, /, *, force: bool, yes: bool, **settings: Any) -> None:
-    """Bring back a machine whose disk was lost, with its address and its settings.
+    """Bring back a machine whose disk was lost.
+
+    The machine keeps its address and its settings.
 
     Run this on that machine, with the new disk mounted and the node stopped. Pass the settings that
     it starts with, and other nodes as --server. The command removes the machine's old nodes from

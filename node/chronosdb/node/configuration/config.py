@@ -12,6 +12,7 @@ from typing import Any, Final, Literal
 import click
 
 from chronosdb.client.runtime.log_queue import print_error, stderr_handler
+from chronosdb.node.configuration.help import NodeCommand
 from chronosdb.node.configuration.origins import ORIGINS, PROXY, SUBNETS, Origin, Subnet
 from chronosdb.node.configuration.setting_kinds import (
     ADDRESS,
@@ -694,7 +695,7 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
     show = click.Option(
         ["--print-config"], is_flag=True, help="Print the effective configuration as TOML and exit."
     )
-    command = click.Command("chronos-node", callback=start, params=[*_options(), show], help=_HELP)
+    command = NodeCommand("chronos-node", callback=start, params=[*_options(), show], help=_HELP)
     return click.version_option(package_name="chronosdb")(command)
 
 

@@ -68,8 +68,9 @@ def worker(app: App, /, *, processes: int, http: str | None, reload: bool, **opt
 
     For `worker = Worker()` in ./app.py, run `chronos worker app:worker`.
 
-    SIGTERM or Ctrl-C lets running handlers finish and exits with 0. At the end of the grace period
-    or on a second signal, unfinished events return to their group without counting as failures.
+    SIGTERM or Ctrl-C lets running handlers finish and exits with 0. At the end of the shutdown
+    grace (--grace) or on a second signal, unfinished events return to their group without counting
+    as failures.
 
     A worker whose handlers hang for good exits with 1, so run it under a supervisor.
     """
