@@ -20,7 +20,7 @@ from bench.host import free_ports
 from tests.process.cluster_nodes import FOUNDERS
 from tests.process.load.gauges import folder_bytes
 from tests.process.load.soak.growth import Samples, Trend, gauges_of
-from tests.process.load.soak.traffic import GRANTS, PAUSES_S, TOPICS, Traffic
+from tests.process.load.soak.traffic import GRANTS, PAUSES_S, TOPICS, WITH_HISTORY, Traffic
 from tests.process.loopback_receiver import loopback_receiver
 from tests.process.machine_cluster import MachineCluster, machine_cluster
 from tests.process.outages.launching import COMMANDS, PRODUCER, program
@@ -77,6 +77,9 @@ async def run_soak(folder: Path, seconds: float, workers: int) -> Outcome:
         for topic, partitions in TOPICS.items():
             await admin.create_topic(topic, partitions)
         await admin.webhooks.create("webhook", "g", receiver.origin)
+        await admin.create_group("kept", "g")
+        for topic in WITH_HISTORY:
+            await admin.update_group(topic, "g", history=True)
         programs = {
             name: await enter(program(folder, name, command, settings))
             for name, command in (COMMANDS | {"producer": PRODUCER}).items()
@@ -85,6 +88,7 @@ async def run_soak(folder: Path, seconds: float, workers: int) -> Outcome:
         for machine in cluster.machines.values() if workers > 1 else ():
             pids |= {f"{name}*": pid for name, pid in machine.pids().items() if pid != machine.pid}
         traffic = Traffic(admin, settings, programs["producer"])
+        stack.push_async_callback(traffic.aclose)
         async with trio.open_nursery() as nursery:
             for name in PAUSES_S:
                 nursery.start_soon(_repeat, traffic, name, outcome)

@@ -21,7 +21,17 @@ from tests.process.harness import now_ms
 from tests.support.waiting import once_unused
 
 #: The topics that last for the whole run. The frameworks create their own.
-TOPICS: Final = {"python": 3, "http": 1, "kafka": 1, "webhook": 1, "timers": 1, "visits": 1}
+TOPICS: Final = {
+    "python": 3,
+    "http": 1,
+    "kept": 2,
+    "kafka": 1,
+    "webhook": 1,
+    "timers": 1,
+    "visits": 1,
+}
+#: The topics whose group "g" has the setting `history`.
+WITH_HISTORY: Final = ("kept", "webhook")
 GRANTS: Final = [f"{verb}:*" for verb in ("publish", "consume", "read", "change", "administer")]
 #: The pause after a round of each of `Traffic`'s activities, in seconds.
 PAUSES_S: Final = {
@@ -29,6 +39,7 @@ PAUSES_S: Final = {
     "frameworks": 1,
     "kafka": 1,
     "http": 2,
+    "http_kept": 0.3,
     "dashboard": 8,
     "kafka_client": 20,
     "worker": 8,
@@ -65,6 +76,12 @@ class Traffic:
             "log_level": 0,
         }
         self._kafka = confluent_kafka.Producer(self._kafka_config | {"linger.ms": 50})
+        #: One client for each node, whose connection lasts for the whole run.
+        self._kept = [self.api(number) for number in range(len(settings["urls"].split(",")))]
+
+    async def aclose(self) -> None:
+        for api in self._kept:
+            await api.aclose()
 
     async def native(self, number: int) -> None:
         """Publish a job for the worker or the webhook, and replace a distant timer."""
@@ -87,6 +104,25 @@ class Traffic:
             pulled = await api.post("/topics/http/groups/g/pull", json={"limit": 9, "wait": "5s"})
             receipts = [event["receipt"] for event in pulled.json()["events"]]
             await api.post("/topics/http/groups/g/ack", json={"receipts": receipts})
+
+    async def http_kept(self, number: int) -> None:
+        """Publish, pull and ack on a kept connection, and read the attempts that `history` logs.
+
+        Every fourth job fails at first.
+        """
+        api = self._kept[number % len(self._kept)]
+        name = f"job-{number}"
+        event = {"payload": "x", "message_id": name, "key": name}
+        await api.post("/topics/kept/events", json=event)
+        ends = [("nack", {"delay": 0, "reason": name})] * (number % 4 == 0) + [("ack", {})]
+        pull = {"limit": 9, "wait": "5s", "worker": {"host": "soak", "pid": number + 1}}
+        for end, fields in ends:
+            pulled = await api.post("/topics/kept/groups/g/pull", json=pull)
+            receipts = [event["receipt"] for event in pulled.json()["events"]]
+            await api.post(f"/topics/kept/groups/g/{end}", json={"receipts": receipts} | fields)
+        story = await api.get("/topics/kept/story", params={"message_id": name, "key": name})
+        [outcome] = story.json()["groups"]
+        assert len(outcome["attempts"]) == len(ends)
 
     async def dashboard(self, number: int) -> None:
         async with self.api(number) as api:
@@ -128,6 +164,7 @@ class Traffic:
         try:
             async with self._connect(token) as db:
                 await db.create_group("visits", name, mode=mode, start="latest")
+                await db.update_group("visits", name, history=number % 3 > 0)
                 await db.publish("visits", b"", message_id=name, key=name)
                 await worker.run(db)
                 assert await db.story("visits", name, key=name)
@@ -157,7 +194,8 @@ class Traffic:
                 await once_unused(db.webhooks.delete, name, "hook")
                 await once_unused(db.schedules.delete, name)
             await once_unused(db.delete_topic, name)
-            await once_unused(db.delete_topic, f"{name}.dlq")
+            with suppress(NotFound):
+                await once_unused(db.delete_topic, f"{name}.dlq")
 
     async def refusals(self, number: int) -> None:
         """Make requests that fail, and abandon others."""
