@@ -2,7 +2,7 @@
 
 Each machine has one to three nodes. Before a loss, the run asks status whether that would stop
 anything, and then tries every partition to see whether status was right. A `Ledger` judges the
-events.
+events. In every fifth seed, one founder starts only after the first topics are in use.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from itertools import count
 import trio
 
 from chronosdb.client import ChronosError
+from chronosdb.node.broker.topic_rules import DEFAULT_REPLICATION
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.wire import partition_for
 from tests.simulation.ledger import Ledger
@@ -46,7 +47,7 @@ async def scenario(world, trouble_s):
     """Change and strike the cluster for `trouble_s`, and then check the ledger."""
     ledger = Ledger(world)
     fleet = _Fleet(world)
-    await fleet.start(world.computers)
+    await fleet.start_founders()
     async with (
         world.connected("application", 30) as application,
         world.connected("operator", _SERVE_S) as operator,
@@ -58,6 +59,7 @@ async def scenario(world, trouble_s):
         consuming.start_soon(ledger.consume, application.client)
         async with trio.open_nursery() as publishing:
             publishing.start_soon(ledger.publish, application.client)
+            await fleet.start_late_founder()
             if world.seed % 2:  # Such a cluster can shrink from the start.
                 await fleet.add(fleet.new_site(), 2)
                 await fleet.settle()
@@ -68,6 +70,7 @@ async def scenario(world, trouble_s):
                 await fleet.strike()
             world.calm.set()
         await ledger.check(application.client)
+        await fleet.check_replication()
         consuming.cancel_scope.cancel()
     await fleet.kill(world.computers)
 
@@ -80,6 +83,8 @@ class _Fleet:
         self._rng = world.rng("machines")
         self._numbers = count(1)
         self._has_racks = self._rng.random() < 0.7
+        #: The founder that starts late, if any.
+        self._late = None
         self.db = None
         for one in world.computers:
             one.settings |= self.new_site()
@@ -95,6 +100,27 @@ class _Fleet:
             if name := one.settings[kind]:
                 found.setdefault(name, []).append(one)
         return found
+
+    async def start_founders(self):
+        founders = self._world.computers
+        if self._world.seed % 5 == 4:
+            self._late = self._world.rng("late founder").choice(founders)
+            self._world.trace.fault("founder late", self._late.name)
+        await self.start([one for one in founders if one is not self._late])
+
+    async def start_late_founder(self):
+        """Start the missing founder, while topics are created before and during its start."""
+        if self._late is None:
+            return
+        rng = self._world.rng("late start")
+        await trio.sleep(rng.choice((0, 2, 20)))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.start, [self._late])
+            for number in range(2):
+                await self._insist(self.db.create_topic, f"early-{number}")
+                await trio.sleep(rng.uniform(0, 0.5))
+        await self.check_replication()
+        await self.settle()
 
     async def start(self, nodes):
         for one in nodes:
@@ -210,6 +236,12 @@ class _Fleet:
             racks = [sites[name]["rack"] for name in nodes]
             if 2 * max(map(racks.count, racks)) >= len(racks):
                 yield f"one rack has half of {nodes}"
+
+    async def check_replication(self):
+        """End the run if a topic lacks the default replication. The cluster would never settle."""
+        for topic in await self._insist(self.db.topics):
+            replicas = topic.settings["replication"]
+            assert replicas == DEFAULT_REPLICATION, f"I32: {topic.name} has {replicas} replicas"
 
     async def strike(self):
         """Cut the power of a machine or rack, and check that status has foretold what follows."""

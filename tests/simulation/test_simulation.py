@@ -117,6 +117,14 @@ def test_machines_come_and_go(seed: int) -> None:
     assert run(seed, trouble_s=20, nodes=3, machines=True).violations == ()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("seed", soak_after(1, [4, 9, 14]))
+def test_topics_get_their_replicas_although_a_founder_starts_late(seed: int) -> None:
+    result = run(seed, trouble_s=1, nodes=3, machines=True)
+    assert "founder late" in result.faults
+    assert result.violations == ()
+
+
 @pytest.mark.parametrize("seed", soak_after(1, range(1, 4)))
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.long
