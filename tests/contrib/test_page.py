@@ -49,7 +49,7 @@ def blocks(page: str) -> list[Step]:
 @pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
     settings, migrate, tasks, command, recurring = blocks("django")
-    tracing, _ = blocks("tracing")
+    tracing, *_ = blocks("tracing")
     apps = ["django_tasks"] * (FRAMEWORK == "django_tasks")
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}
     write_site(tmp_path, {"INSTALLED_APPS": apps, "DATABASES": {"default": database}})
@@ -113,7 +113,7 @@ async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
 
 @pytest.mark.soak
 async def test_the_tracing_example_prints_the_documented_output(server, tmp_path):
-    _, example = blocks("tracing")
+    _, example, _ = blocks("tracing")
     with Program(
         tmp_path, server, "python", "-c", example.body.replace(ADDRESS, server)
     ) as program:

@@ -1,4 +1,4 @@
-"""The recipe of docs/sentry.md, with the real SDK in real workers."""
+"""The Sentry recipe of docs/tracing.md, with the real SDK in real workers."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ _ENQUEUE = "import shop\nfor one in 'ab': shop.blocking.enqueue(one), shop.await
 
 
 def recipe(level):
-    [example] = steps(read("docs/sentry.md"))
+    *_, example = steps(read("docs/tracing.md"))
     options = f"transport=ToFile(), integrations=[LoggingIntegration(event_level={level})]"
     return _TRANSPORT + example.body.replace("init()", f"init({options})")
 
