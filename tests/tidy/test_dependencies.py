@@ -26,6 +26,7 @@ from tests.tidy.repository import (
 )
 
 DOCUMENT = read("docs/dependencies.md") + read("tests/DEPENDENCIES.md")
+IMPORTERS = tomllib.loads(read("tests/tidy/importers.toml"))
 RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependencies"]]
 #: The extra that users install for their own tests.
 TESTING = [
@@ -68,6 +69,13 @@ def rows() -> dict[str, list[str]]:
     return {cells[0].strip("|` "): cells for cells in lines}
 
 
+def importers(library: str) -> list[str]:
+    """Return the patterns of the files that may import a library."""
+    if library in IMPORTERS:
+        return IMPORTERS[library]
+    return re.findall(r"`([^`]+)`", rows()[library][2])  # A column of tests/DEPENDENCIES.md.
+
+
 @cache
 def imported(path: str) -> set[str]:
     """Return the top-level modules that a file imports."""
@@ -95,10 +103,9 @@ def test_the_document_lists_exactly_the_declared_dependencies() -> None:
 
 
 @pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])
-def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
-    """The table's third column lists the files that may import the library."""
+def test_a_library_is_imported_only_where_it_is_allowed(library: str) -> None:
     module = MODULES.get(library, library)
-    allowed = re.findall(r"`(?!bench/)([^`, ]+)`", rows()[library][2])
+    allowed = [glob for glob in importers(library) if not glob.startswith("bench/")]
     users = [path for path, names in imports().items() if module in names]
     assert bool(users) == bool(allowed)
     assert [path for path in users if not any(fnmatch(path, glob) for glob in allowed)] == []
@@ -106,7 +113,7 @@ def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
 
 @pytest.mark.parametrize("library", MEASURING)
 def test_a_benchmark_library_is_imported_where_the_document_allows(library: str) -> None:
-    allowed = re.findall(r"`([^`]+)`", rows()[library][2])
+    allowed = importers(library)
     users = [path for path in python_files(*SOURCE_FOLDERS, "bench") if library in imported(path)]
     assert users == allowed
 
