@@ -80,7 +80,6 @@ GUIDES: Final = (
     "retries",
     "schedules",
     "throttling",
-    "guarantees",
 )
 
 
