@@ -16,7 +16,7 @@ import trio
 
 from chronosdb.client import ConnectionLost, connect, sync
 from chronosdb.node.commands.demo import node_process
-from chronosdb.node.workers import process
+from chronosdb.node.processes import process
 from tests.node.health.support import alerting
 from tests.process.harness import TOPIC, chronos, client, free_port, http_get
 from tests.tidy.repository import read

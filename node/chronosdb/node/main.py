@@ -29,12 +29,12 @@ from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
+from chronosdb.node.processes.process import EXIT_REMOVED, WorkerFailed
+from chronosdb.node.processes.supervisor import Ready, Supervisor
 from chronosdb.node.runtime import driver, gc_tuning, open_files
 from chronosdb.node.runtime.heap_watch import HeapWatch
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
-from chronosdb.node.workers.process import EXIT_REMOVED, WorkerFailed
-from chronosdb.node.workers.supervisor import Ready, Supervisor
 from chronosdb.raft import RaftError
 from chronosdb.wal import OsDisk, WalError
 

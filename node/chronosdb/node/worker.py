@@ -21,11 +21,11 @@ import trio
 from chronosdb.node.app.node import StartedNode
 from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
+from chronosdb.node.processes.link import LINK_DECODER, LINK_VARIABLE
+from chronosdb.node.processes.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
+from chronosdb.node.processes.supervised import SupervisedNode
 from chronosdb.node.runtime import gc_tuning
 from chronosdb.node.runtime.threads import start_daemon
-from chronosdb.node.workers.link import LINK_DECODER, LINK_VARIABLE
-from chronosdb.node.workers.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
-from chronosdb.node.workers.supervised import SupervisedNode
 
 
 class _Announcement:

@@ -7,10 +7,10 @@ import trio
 from trio.testing import memory_stream_pair
 
 from chronosdb.node.api.access import Credentials
+from chronosdb.node.processes.endpoints import WorkerEndpoints, fetch
+from chronosdb.node.processes.process import WorkerProcess
+from chronosdb.node.processes.ready_message import ReadyMessage
 from chronosdb.node.runtime.environment import Listeners
-from chronosdb.node.workers.endpoints import WorkerEndpoints, fetch
-from chronosdb.node.workers.process import WorkerProcess
-from chronosdb.node.workers.ready_message import ReadyMessage
 
 OK = b"HTTP/1.1 200 \r\ncontent-type: text/plain\r\n\r\n"
 LEASELESS = b"HTTP/1.1 503 \r\n\r\nNO LEASE"

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from chronosdb.node.configuration.config import ConfigError
-from chronosdb.node.workers import process
-from chronosdb.node.workers.process import WorkerFailed, WorkerProcess
+from chronosdb.node.processes import process
+from chronosdb.node.processes.process import WorkerFailed, WorkerProcess
 
 #: Prints a ready message with the address given as its argument.
 SERVES = """

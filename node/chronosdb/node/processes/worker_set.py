@@ -33,14 +33,14 @@ from chronosdb.node.datadir.worker_identity import (
     has_workers_identity,
     write_workers_identity,
 )
+from chronosdb.node.processes.findings import Findings
+from chronosdb.node.processes.link import SupervisorLink
+from chronosdb.node.processes.membership import Membership
+from chronosdb.node.processes.preflight import directory_obstacle, port_obstacle
+from chronosdb.node.processes.process import WorkerFailed, WorkerProcess, WorkerRemoved
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.workers.findings import Findings
-from chronosdb.node.workers.link import SupervisorLink
-from chronosdb.node.workers.membership import Membership
-from chronosdb.node.workers.preflight import directory_obstacle, port_obstacle
-from chronosdb.node.workers.process import WorkerFailed, WorkerProcess, WorkerRemoved
 from chronosdb.wal import DataDir
 
 logger = logging.getLogger(__name__)

@@ -28,17 +28,17 @@ from chronosdb.node.datadir.worker_identity import (
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.server import Server
+from chronosdb.node.processes.endpoints import WorkerEndpoints
+from chronosdb.node.processes.link import SupervisorLink
+from chronosdb.node.processes.process import WorkerProcess
+from chronosdb.node.processes.proxy import WorkerProxy
+from chronosdb.node.processes.worker_set import WorkerSet
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.socket_passing import peek
 from chronosdb.node.runtime.streams import TcpStream
 from chronosdb.node.tls.node_tls import NodeTls
-from chronosdb.node.workers.endpoints import WorkerEndpoints
-from chronosdb.node.workers.link import SupervisorLink
-from chronosdb.node.workers.process import WorkerProcess
-from chronosdb.node.workers.proxy import WorkerProxy
-from chronosdb.node.workers.worker_set import WorkerSet
 from chronosdb.wal import DataDir
 from chronosdb.wal.layout import join
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from chronosdb.node.workers.exposition import merged
+from chronosdb.node.processes.exposition import merged
 
 PAGE = """\
 # HELP fired_total Events that fired.

@@ -3,8 +3,8 @@
 import httpx
 
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.workers.link import SupervisorLink
-from chronosdb.node.workers.supervised import SupervisedNode
+from chronosdb.node.processes.link import SupervisorLink
+from chronosdb.node.processes.supervised import SupervisedNode
 from tests.support.http_transport import MemoryTransport, server_of
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from chronosdb.node.workers.findings import Findings
+from chronosdb.node.processes.findings import Findings
 
 
 @pytest.mark.parametrize("is_surplus", [False, True])

@@ -21,14 +21,14 @@ from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.probes import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE
+from chronosdb.node.processes.endpoints import TIMEOUT_S, client_headers, get
+from chronosdb.node.processes.findings import FindingsReceiver
+from chronosdb.node.processes.link import SupervisorLink
+from chronosdb.node.processes.proxy import TIMELINE, WorkerProxy
+from chronosdb.node.processes.ready_message import ReadyMessage
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
 from chronosdb.node.runtime.socket_passing import ConnectionReceiver
-from chronosdb.node.workers.endpoints import TIMEOUT_S, client_headers, get
-from chronosdb.node.workers.findings import FindingsReceiver
-from chronosdb.node.workers.link import SupervisorLink
-from chronosdb.node.workers.proxy import TIMELINE, WorkerProxy
-from chronosdb.node.workers.ready_message import ReadyMessage
 
 
 class SupervisedNode:
