@@ -3,7 +3,7 @@
 import pytest
 
 from chronosdb.client import Conflict, Guard, InvalidArgument
-from tests.node.events.support import anywhere
+from tests.node.fired.support import anywhere
 
 LIKE = Guard({"task": "remind"})
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from chronosdb.client import Client, Event, NotFound, PublishResult
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
-from tests.node.events.support import ONCE, fail
+from tests.node.fired.support import ONCE, fail
 from tests.support.in_process import broker, topic_broker
 from tests.support.raw_client import event
 

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
-from tests.node.events.support import letters
+from tests.node.fired.support import letters
 from tests.node.schedules.support import assert_all_once, begun
 from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, owners, publish
 from tests.support.in_cluster import Cluster, cluster

@@ -14,7 +14,7 @@ from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.replication.messages import Trust
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
-from tests.node.events.support import CANARY, finished, holders
+from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, FAR_MS, HOW, NODE, reopen, state
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster

@@ -17,10 +17,10 @@ from chronosdb.node.api.webhooks.admin import WebhookAdmin
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
-from chronosdb.node.events.dead_letters import DeadLetters
-from chronosdb.node.events.erasure import Eraser
-from chronosdb.node.events.stories import Stories
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired.dead_letters import DeadLetters
+from chronosdb.node.fired.erasure import Eraser
+from chronosdb.node.fired.stories import Stories
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import ControlAdmin

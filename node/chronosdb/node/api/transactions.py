@@ -18,7 +18,7 @@ from chronosdb.node.api.gathering import Gatherings
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time, timeout_error
-from chronosdb.node.events.superseding import Superseder
+from chronosdb.node.fired.superseding import Superseder
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.relay_records import Entry, entries_of
 from chronosdb.node.partition.writing.deadlines import check_wait

@@ -44,11 +44,11 @@ from chronosdb.node.datadir.clock_file import ClockFile
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
-from chronosdb.node.events.dead_letters import DeadLetters
-from chronosdb.node.events.erasure import Eraser
-from chronosdb.node.events.stories import Stories
-from chronosdb.node.events.superseding import Superseder
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired.dead_letters import DeadLetters
+from chronosdb.node.fired.erasure import Eraser
+from chronosdb.node.fired.stories import Stories
+from chronosdb.node.fired.superseding import Superseder
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client

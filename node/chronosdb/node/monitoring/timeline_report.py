@@ -11,7 +11,7 @@ import numpy as np
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.events.dead_letters import open_letters
+from chronosdb.node.fired.dead_letters import open_letters
 from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Int64s

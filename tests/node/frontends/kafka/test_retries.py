@@ -6,7 +6,7 @@ import trio
 from chronosdb.node.frontends.kafka.record_decoder import RecordDecoder, open_batch
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.trimming import compaction
-from tests.node.events.support import CANARY, finished, holders
+from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import HOW, reopen
 from tests.support.kafka import RawKafka, kafka_broker, record, record_batch
 from tests.support.kafka_producer import Producer

@@ -13,7 +13,7 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.writing import producers
 from tests.node.backup.support import source
-from tests.node.events.support import CANARY, finished, holders
+from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import HOW, reopen
 from tests.node.transactions.support import letters, partition_of, stored
 from tests.support.feature_levels import NAMES, mixed

@@ -11,7 +11,7 @@ from chronosdb.node.api.leader_requests import LeaderRequests
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_group, on_topic
 from chronosdb.node.broker.router import SCAN
-from chronosdb.node.events import dead_letters
+from chronosdb.node.fired import dead_letters
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import ListLastLetters

@@ -10,9 +10,9 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import LeaderRequests
 from chronosdb.node.broker.router import CLIENT, SCAN, await_callback_in_time
-from chronosdb.node.events.finished import read_results
-from chronosdb.node.events.tallying import tally
-from chronosdb.node.events.withdrawing import kafka_groups
+from chronosdb.node.fired.finished import read_results
+from chronosdb.node.fired.tallying import tally
+from chronosdb.node.fired.withdrawing import kafka_groups
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.targeted import as_published

@@ -9,7 +9,7 @@ from math import inf
 
 @dataclass(slots=True)
 class FiredEvents:
-    """Passes between a write and `events/superseding.py`, which can ask the consumers.
+    """Passes between a write and `fired/superseding.py`, which can ask the consumers.
 
     A keep may rely on an event that was unstarted at any moment after its call. The event's handler
     then starts after the call, even if that is before the write.

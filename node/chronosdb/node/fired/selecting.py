@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from chronosdb.node.events import id_history
+from chronosdb.node.fired import id_history
 from chronosdb.node.partition import pending
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.key_search import FOUND_MAX

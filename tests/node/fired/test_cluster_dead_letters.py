@@ -9,7 +9,7 @@ import trio
 
 from chronosdb.wire import partition_for
 from chronosdb.wire.limits import MAX_META_BYTES
-from tests.node.events.support import letters
+from tests.node.fired.support import letters
 from tests.support.cluster_consumer import attached, publish
 from tests.support.in_cluster import Cluster
 from tests.support.raw_client import event

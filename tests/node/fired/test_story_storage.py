@@ -4,10 +4,10 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, InvalidArgument
-from chronosdb.node.events import outcomes
+from chronosdb.node.fired import outcomes
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outcomes import Outcomes
-from tests.node.events.support import consume, drained, key_error, outcome, queue_up, withdraw
+from tests.node.fired.support import consume, drained, key_error, outcome, queue_up, withdraw
 from tests.node.partition.support import (
     KB,
     NODE,

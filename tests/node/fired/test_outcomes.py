@@ -7,11 +7,11 @@ import trio
 
 from chronosdb.client import AuthError, Conflict, ErrorTrace, InvalidArgument, Worker
 from chronosdb.client.consuming import reports
-from chronosdb.node.events.finished import read_finished
+from chronosdb.node.fired.finished import read_finished
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wire import messages as m
 from tests.node.backup.support import source
-from tests.node.events.support import (
+from tests.node.fired.support import (
     CANARY,
     consume,
     drained,

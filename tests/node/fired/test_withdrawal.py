@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, Overloaded
-from tests.node.events.support import (
+from tests.node.fired.support import (
     anywhere,
     consume,
     drain,

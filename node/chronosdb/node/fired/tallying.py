@@ -6,7 +6,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final
 
-from chronosdb.node.events.finished import Finished, read_finished
+from chronosdb.node.fired.finished import Finished, read_finished
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
 from chronosdb.node.runtime.heavy_work import STEP_BYTES

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from chronosdb.client import Client, DeadLetter, InvalidArgument, NotFound
 from chronosdb.wire import Row
 from chronosdb.wire import messages as m
-from tests.node.events.support import ONCE, fail, fail_at
+from tests.node.fired.support import ONCE, fail, fail_at
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
 from tests.support.reads import Reads

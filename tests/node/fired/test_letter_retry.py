@@ -12,7 +12,7 @@ import trio
 
 from chronosdb.client import Client, Delivery, Event, InvalidArgument, NotFound
 from chronosdb.client.cli.replay import _print
-from chronosdb.node.events.dead_letters import DeadLetters
+from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.integrity.republish import Republisher
 from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m

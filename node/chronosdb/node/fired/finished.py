@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple, get_args
 
-from chronosdb.node.events.attempts import read_attempts
-from chronosdb.node.events.outcomes import (
+from chronosdb.node.fired.attempts import read_attempts
+from chronosdb.node.fired.outcomes import (
     ended_as,
     failure_lsns,
     is_forgotten,

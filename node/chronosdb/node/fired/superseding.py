@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from chronosdb.common.reuse import LATE_CALL_MS
-from chronosdb.node.events import id_history
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired import id_history
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.writing import links

@@ -9,7 +9,7 @@ from typing import Final, cast
 from msgspec.structs import astuple, replace
 
 from chronosdb.node.broker.dead_letters import letter_id
-from chronosdb.node.events.holders import Holders
+from chronosdb.node.fired.holders import Holders
 from chronosdb.node.partition.delivering.holds import Hold
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records

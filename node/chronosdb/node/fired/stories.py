@@ -20,10 +20,10 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
-from chronosdb.node.events.attempts import read_attempts
-from chronosdb.node.events.dead_letters import retry_id
-from chronosdb.node.events.holders import Holders
-from chronosdb.node.events.outcomes import (
+from chronosdb.node.fired.attempts import read_attempts
+from chronosdb.node.fired.dead_letters import retry_id
+from chronosdb.node.fired.holders import Holders
+from chronosdb.node.fired.outcomes import (
     MarkReader,
     OutcomeReader,
     failure_lsns,

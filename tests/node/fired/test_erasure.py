@@ -18,8 +18,8 @@ from chronosdb.client import (
 )
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.router import Router
-from chronosdb.node.events import erasure
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired import erasure
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
 from chronosdb.node.partition.stored import records
 from chronosdb.node.peers.fanout import Fanout
@@ -27,7 +27,7 @@ from chronosdb.node.peers.fanout_messages import ReportRemoval
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire.messages import Subscribe
 from tests.node.backup.support import source
-from tests.node.events.support import CANARY, finished, holders
+from tests.node.fired.support import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
 from tests.node.scrub.support import SCRUB, segments
 from tests.support.feature_levels import install, roll

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, InvalidArgument, NotFound, Worker
-from tests.node.events.support import anywhere, consume, key_error, on_one_node, outcome, states
+from tests.node.fired.support import anywhere, consume, key_error, on_one_node, outcome, states
 from tests.support.http_api import everywhere, ids, publish
 
 G = "/topics/t/groups/g"

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict, Event, InvalidArgument
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.wire.errors import Overloaded

@@ -7,7 +7,7 @@ import trio
 
 from chronosdb.client import CancelPeriod, Conflict, Event, InvalidArgument
 from chronosdb.node.partition import pending
-from tests.node.events.support import anywhere, consume, drained
+from tests.node.fired.support import anywhere, consume, drained
 from tests.support.feature_levels import NAMES, mixed
 from tests.support.http_api import Api, everywhere, ids
 from tests.support.in_process import START_MS

@@ -18,7 +18,7 @@ import trio
 
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
 from chronosdb.node.broker.router import SCAN, await_callback_in_time
-from chronosdb.node.events.withdrawing import Withdrawer
+from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.erasing.proposal import Counts, EraseProposal
 from chronosdb.node.partition.partition import Partition

@@ -13,9 +13,9 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
-from chronosdb.node.events import id_history, selecting
-from chronosdb.node.events.holders import Holders
-from chronosdb.node.events.stories import Stories
+from chronosdb.node.fired import id_history, selecting
+from chronosdb.node.fired.holders import Holders
+from chronosdb.node.fired.stories import Stories
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.partition import pending
