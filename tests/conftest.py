@@ -11,7 +11,7 @@ import trio
 from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
-from chronosdb.node.runtime import gc_tuning
+from chronosdb.node.runtime.resources import gc_tuning
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.threads import InlineThreads
 from tests.freezes.plugin import Freezes

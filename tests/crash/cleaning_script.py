@@ -21,9 +21,9 @@ from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.views.state import PartitionState, acknowledged_lsn
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
 from chronosdb.raft import LATEST_LEVEL, PastSplit
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk

@@ -29,7 +29,7 @@ from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement, SettleProposal
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import LATEST_LEVEL, FeatureLevel
 from chronosdb.testing.clock import WallClock

@@ -18,7 +18,7 @@ from pprint import pformat
 
 import click
 
-from chronosdb.node.runtime import gc_tuning
+from chronosdb.node.runtime.resources import gc_tuning
 from tests.handlers import pairs
 from tests.handlers.generator import KINDS, generate
 from tests.handlers.known import known_as

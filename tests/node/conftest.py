@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from tests.support.blocking_reads import watch
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster

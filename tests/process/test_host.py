@@ -25,8 +25,8 @@ BOTH_IP_VERSIONS = """
 import trio
 from chronosdb.node.runtime.environment import TcpNetwork
 from chronosdb.node.frontends.http import probes, server
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.clock import system_clock
+from chronosdb.node.runtime.resources.budget import Budget
+from chronosdb.node.runtime.clocks.clock import system_clock
 
 async def main():
     listeners = await TcpNetwork().listen("::", 9000)

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar, final
 
 import trio
 
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.machine import Machine, MemoryViews
 from chronosdb.testing.memory_disk import MemoryDisk

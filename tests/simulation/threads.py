@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple, final
 
 import trio
 
-from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.testing.memory_disk import PowerCut
 from chronosdb.testing.threads import report_later, report_now
 from tests.simulation.leaping_clock import sleep

@@ -12,7 +12,7 @@ from multiprocessing import get_context
 
 import click
 
-from chronosdb.node.runtime import gc_tuning
+from chronosdb.node.runtime.resources import gc_tuning
 from tests.spec import coverage
 from tests.spec.audit import Disagreement
 from tests.spec.programs import explore, kind_of, shrink

@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 
 
 class DrivenAgenda:

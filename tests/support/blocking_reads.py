@@ -1,10 +1,10 @@
-"""Finds the view reads that block the event loop; see `chronosdb.node.runtime.loop_reads`."""
+"""Finds the view reads that block the event loop; see `chronosdb.node.runtime.disk.loop_reads`."""
 
 import sys
 from traceback import walk_stack
 
-from chronosdb.node.runtime.loop_reads import CURRENT
-from chronosdb.node.runtime.watched_views import WatchedViews
+from chronosdb.node.runtime.disk.loop_reads import CURRENT
+from chronosdb.node.runtime.disk.watched_views import WatchedViews
 
 #: These read outside an attempt, so a slow disk stalls the node there. Do not add to them.
 KNOWN = {

@@ -5,7 +5,7 @@ from functools import partial
 
 import trio
 
-from chronosdb.node.runtime.admission import ALLOWANCE, QUEUED_MAX, Waiter
+from chronosdb.node.runtime.scheduling.admission import ALLOWANCE, QUEUED_MAX, Waiter
 
 
 def make_busy(admission, round_s):

@@ -9,8 +9,8 @@ import trio
 
 from chronosdb.node.frontends.http.parsing import take_response_head
 from chronosdb.node.frontends.http.server import Server
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.testing.network import stream_pair
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation

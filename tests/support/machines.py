@@ -8,7 +8,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk

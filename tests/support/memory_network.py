@@ -7,7 +7,7 @@ from typing import final
 import trio
 
 from chronosdb.node.runtime.environment import Listeners
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.testing.network import MemoryListener, stream_pair
 
 #: The packet size of a bandwidth-limited connection.

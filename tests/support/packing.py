@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from itertools import pairwise
 
 from chronosdb.node.backup.exporter import Exporter
-from chronosdb.node.runtime.disk_watch import WatchedDisk
+from chronosdb.node.runtime.disk.disk_watch import WatchedDisk
 from chronosdb.testing.memory_disk import Inode, MemoryDisk
 from chronosdb.wal import DiskFull, Log, layout
 from chronosdb.wal.packed import BLOCK_BYTES, PackedWriter

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.machine import Machine
 from tests.simulation.threads import SteppedThreads

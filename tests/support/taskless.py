@@ -5,8 +5,8 @@ A callback that takes a `trio.Lock` or enters a cancel scope then fails here as 
 
 import trio
 
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.network.streams import Stream
 
 _drive = Clock.drive
 _receive_while = Stream.receive_while

@@ -31,10 +31,11 @@ from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.processes.process import EXIT_REMOVED, WorkerFailed
 from chronosdb.node.processes.supervisor import Ready, Supervisor
-from chronosdb.node.runtime import driver, gc_tuning, open_files
-from chronosdb.node.runtime.heap_watch import HeapWatch
+from chronosdb.node.runtime.disk.threads import shorten_switch_interval
+from chronosdb.node.runtime.loop import driver
+from chronosdb.node.runtime.resources import gc_tuning, open_files
+from chronosdb.node.runtime.resources.heap_watch import HeapWatch
 from chronosdb.node.runtime.systemd import Notifier
-from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.raft import RaftError
 from chronosdb.wal import OsDisk, WalError
 

@@ -24,8 +24,8 @@ from chronosdb.node.main import run_service
 from chronosdb.node.processes.link import LINK_DECODER, LINK_VARIABLE
 from chronosdb.node.processes.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
 from chronosdb.node.processes.supervised import SupervisedNode
-from chronosdb.node.runtime import gc_tuning
-from chronosdb.node.runtime.threads import start_daemon
+from chronosdb.node.runtime.disk.threads import start_daemon
+from chronosdb.node.runtime.resources import gc_tuning
 
 
 class _Announcement:

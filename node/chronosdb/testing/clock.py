@@ -9,9 +9,9 @@ from typing import final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.timekeeper import SavedTime, TimeOptions
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.timekeeper import SavedTime, TimeOptions
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wire import epoch_ms
 from chronosdb.wire.event import Time
 

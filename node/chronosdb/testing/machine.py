@@ -17,7 +17,7 @@ from trio.testing import wait_all_tasks_blocked
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk

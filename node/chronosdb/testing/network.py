@@ -10,7 +10,7 @@ import anyio.abc
 import trio
 
 from chronosdb.node.runtime.environment import Listeners
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.testing.deliveries import DeliveryRecorder
 
 #: The buffer size in each direction.

@@ -12,9 +12,9 @@ from typing import TypeVar, TypeVarTuple, final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.async_fsync import OnEnded
+from chronosdb.node.runtime.disk.async_fsync import OnEnded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.testing.memory_disk import PowerCut
 from chronosdb.wal.disk import File
 

@@ -14,7 +14,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Event
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import _open_level_kv
 from tests.support.http_api import Api
 from tests.support.in_process import broker

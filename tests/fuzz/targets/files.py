@@ -23,7 +23,7 @@ from chronosdb.node.backup.manifest import (
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.clock_file import ClockFile
 from chronosdb.node.datadir.identity import read_node_id
-from chronosdb.node.runtime.timekeeper import Move, SavedTime, Timekeeper, TimeOptions
+from chronosdb.node.runtime.clocks.timekeeper import Move, SavedTime, Timekeeper, TimeOptions
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal.layout import DataDir
 from chronosdb.wire import messages as m

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError
-from chronosdb.node.runtime import pacer
+from chronosdb.node.runtime.scheduling import pacer
 from tests.node.backup.support import Vault
 from tests.support.chores import make_work
 from tests.support.http_api import Api

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 from chronosdb.node.controller.controller import Controller
 from chronosdb.node.controller.messages import ClockReading, Heartbeat
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import RegisterIncarnation
 from chronosdb.testing.clock import WallClock

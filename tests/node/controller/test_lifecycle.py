@@ -11,7 +11,7 @@ from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.node.controller.messages import REFUSED_MAX, Heartbeat, HeartbeatResponse
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.replication.messages import decode, encode
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import BumpEpochs, ClusterView, Command, CreateTopic, RegisterNode
 from chronosdb.testing.clock import WallClock

@@ -12,7 +12,7 @@ from chronosdb.node.datadir.bootstrap_record import (
     write_bootstrap_record,
 )
 from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, write_peer_list
-from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.raft import NodeInfo, NodeState
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.random_source import Random

@@ -13,9 +13,9 @@ from trio.testing import wait_all_tasks_blocked
 from chronosdb.node.broker.router import CLIENT, Router
 from chronosdb.node.frontends.http import pacing
 from chronosdb.node.frontends.http.routes import ENDPOINTS
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.admission import Admission, Waiter
-from chronosdb.node.runtime.streams import TcpListener, TcpStream
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.streams import TcpListener, TcpStream
+from chronosdb.node.runtime.scheduling.admission import Admission, Waiter
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded, Timeout
 from tests.process.http_protocol.conversation import Conversation

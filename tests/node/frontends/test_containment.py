@@ -10,7 +10,7 @@ import trio
 from chronosdb.node.broker import topic_rules
 from chronosdb.node.groups import tally
 from chronosdb.node.partition.runs import decode_runs
-from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded
 from tests.support.http_transport import connected, server_of

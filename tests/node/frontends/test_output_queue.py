@@ -6,7 +6,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.node.frontends.native.output_queue import OutputQueue
-from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.testing.network import BUFFER_BYTES, MemoryStream, stream_pair
 
 

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.partition.writing.committer import CommitOptions
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.wire import encode_batch, session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, Overloaded

@@ -13,7 +13,7 @@ from chronosdb.client import Client, Conflict, GroupInfo, NotFound
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost
 from tests.support.in_process import START_MS, Broker, topic_broker

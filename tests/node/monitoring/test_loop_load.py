@@ -8,8 +8,8 @@ import trio
 
 from chronosdb.node.monitoring import loop_load
 from chronosdb.node.partition.writing.lateness import Lateness
-from chronosdb.node.runtime import driver
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.loop import driver
 from tests.support.agendas import DrivenAgenda
 from tests.support.in_process import broker
 

@@ -9,7 +9,7 @@ import trio
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
-from chronosdb.node.runtime.locks import LogLock
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.testing.threads import InlineThreads
 from chronosdb.wal import Draft, Journal, Log, LogFailed, LogOptions
 from chronosdb.wal.journal import ENTRY_BYTES_MAX

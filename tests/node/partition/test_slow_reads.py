@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
-from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from tests.support.in_process import broker
 
 

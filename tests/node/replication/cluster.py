@@ -42,7 +42,7 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.quorum import quorum
 from chronosdb.node.replication.replica_manager import ReplicaManager
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.wal import DataDir, Log, LogOptions, MemoryKV, Record, with_journal
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import Row, encode_batch

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.wire.errors import ChronosError
 from tests.node.replication.cluster import (
     FIRST,

@@ -12,7 +12,7 @@ from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.messages import TransferRequest
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
 from chronosdb.wire.messages import Subscribe

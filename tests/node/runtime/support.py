@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from chronosdb.node.runtime.environment import TcpNetwork, bound_address
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 
 
 @asynccontextmanager

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from chronosdb.node.health.overload import describe_overload
-from chronosdb.node.runtime.admission import ALLOWANCE, QUEUED_MAX, Admission, Ticket
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.scheduling.admission import ALLOWANCE, QUEUED_MAX, Admission, Ticket
 from tests.support.busy import make_busy
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 import trio
 
-from chronosdb.node.runtime.agenda import WakeQueue
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.agenda import WakeQueue
 from chronosdb.testing.clock import WallClock
 from tests.support.agendas import DrivenAgenda
 

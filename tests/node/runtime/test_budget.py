@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from chronosdb.node.runtime.budget import Budget, Share
+from chronosdb.node.runtime.resources.budget import Budget, Share
 
 MIB = 1024 * 1024
 

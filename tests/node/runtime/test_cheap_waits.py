@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 import trio
 
-from chronosdb.node.runtime.reusable_scope import ReusableScope
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.concurrency.reusable_scope import ReusableScope
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 

@@ -8,9 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.timekeeper import SavedTime, TimeOptions
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.timekeeper import SavedTime, TimeOptions
+from chronosdb.node.runtime.concurrency.signal import Signal
 from tests.support.in_process import START_MS, broker
 from tests.support.partition_log import read_log
 from tests.support.raw_client import event

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from chronosdb.node.runtime.cpus import memory_limit, usable_cpus
+from chronosdb.node.runtime.resources.cpus import memory_limit, usable_cpus
 
 V1 = "3:memory:/other\n2:cpu,cpuacct:/docker/abc\n"
 

@@ -1,6 +1,6 @@
 """What a node knows of its disk's speed, also in the middle of a call."""
 
-from chronosdb.node.runtime.disk_watch import STALL_S, DiskWatch
+from chronosdb.node.runtime.disk.disk_watch import STALL_S, DiskWatch
 
 
 class Watch:

@@ -8,10 +8,10 @@ from functools import partial, wraps
 import pytest
 import trio
 
-from chronosdb.node.runtime import driver
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.poller import current_poller
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.loop import driver
+from chronosdb.node.runtime.loop.poller import current_poller
 from tests.support.agendas import DrivenAgenda
 
 

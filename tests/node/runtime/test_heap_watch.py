@@ -7,7 +7,7 @@ import weakref
 import pytest
 import trio
 
-from chronosdb.node.runtime import heap_watch
+from chronosdb.node.runtime.resources import heap_watch
 
 
 class Cycle:

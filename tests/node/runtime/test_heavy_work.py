@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from chronosdb.node.runtime.heavy_work import HeavyWork
+from chronosdb.node.runtime.scheduling.heavy_work import HeavyWork
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 

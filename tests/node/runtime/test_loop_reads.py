@@ -7,10 +7,10 @@ from random import Random
 import pytest
 import trio
 
-from chronosdb.node.runtime.disk_watch import DiskWatch
+from chronosdb.node.runtime.disk.disk_watch import DiskWatch
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded, read_retrying, try_read
+from chronosdb.node.runtime.disk.watched_views import WatchedViews
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadNeeded, read_retrying, try_read
-from chronosdb.node.runtime.watched_views import WatchedViews
 from chronosdb.wal import LevelKV, MemoryKV
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event

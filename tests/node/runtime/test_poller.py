@@ -6,7 +6,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.network.streams import TcpStream
 from tests.node.runtime.support import connection
 
 

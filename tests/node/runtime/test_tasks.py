@@ -1,8 +1,8 @@
 import pytest
 import trio
 
-from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.wire.errors import NotFound
 
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.threads import _THREADS, WorkerThreads
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.disk.threads import _THREADS, WorkerThreads
 
 #: Timeout that turns a hang into a failure.
 WAIT_S = 10
@@ -159,7 +159,7 @@ async def test_a_commit_that_hangs_is_reported_when_it_ends():
 
 @pytest.mark.parametrize("block", [False, True])
 async def test_a_commit_reports_its_error(monkeypatch, block):
-    monkeypatch.setattr("chronosdb.node.runtime.threads.COMMIT_BLOCK_MS", 1000 * WAIT_S)
+    monkeypatch.setattr("chronosdb.node.runtime.disk.threads.COMMIT_BLOCK_MS", 1000 * WAIT_S)
     errors = []
     ended = trio.Event()
     WorkerThreads().start_commit(

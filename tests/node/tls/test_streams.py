@@ -11,8 +11,8 @@ import trio
 
 from chronosdb.common.tls import client_context
 from chronosdb.node.configuration.config import Config
-from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment, TcpNetwork
+from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.tls.node_tls import NodeTls
 from tests.support.http_transport import server_of
 

@@ -13,7 +13,7 @@ from typing import Final
 import trio
 
 from chronosdb.client import NotFound
-from chronosdb.node.runtime.gc_tuning import collect_rarely
+from chronosdb.node.runtime.resources.gc_tuning import collect_rarely
 from chronosdb.wal import OsDisk
 from tests.process.cluster_nodes import Cluster
 from tests.process.faults_machine import SyncDelay

@@ -35,8 +35,8 @@ from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.stats import Stats
 from chronosdb.node.monitoring.timeline import Timelines
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.splitting.splits import Splits
 

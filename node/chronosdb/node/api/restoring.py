@@ -26,7 +26,7 @@ from chronosdb.node.replay.cancel_scan import Cancels, CancelScan
 from chronosdb.node.replay.opening import first_place
 from chronosdb.node.replay.scans import Span
 from chronosdb.node.replay.states import latest_dues
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.node.schedules.schedule import is_outdated
 from chronosdb.wire import BatchBuilder, EventBatch, partition_for
 from chronosdb.wire import messages as m

@@ -28,7 +28,7 @@ from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
-from chronosdb.node.runtime.future import Future, await_callback
+from chronosdb.node.runtime.concurrency.future import Future, await_callback
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING
 from chronosdb.node.api.service import Service
 from chronosdb.node.configuration.config import Config, ConfigError
 from chronosdb.node.monitoring.metric import Metric, single_metric
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
     address_in_errors,
     advertised_address,
 )
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.node.tls.node_tls import NodeTls
 
 if TYPE_CHECKING:

@@ -92,8 +92,8 @@ from chronosdb.node.partition.delivering.repeat_log import RepeatLog
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.driver import current_driver
+from chronosdb.node.runtime.clocks.timekeeper import TimeOptions
+from chronosdb.node.runtime.disk.threads import WorkerThreads
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
@@ -101,9 +101,9 @@ from chronosdb.node.runtime.environment import (
     advertised_address,
     bound_address,
 )
-from chronosdb.node.runtime.streams import Stream
-from chronosdb.node.runtime.threads import WorkerThreads
-from chronosdb.node.runtime.timekeeper import TimeOptions
+from chronosdb.node.runtime.loop.driver import current_driver
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
 from chronosdb.node.splitting.loans import LoanCollector

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from chronosdb.node.app.mode import NodeMode
-from chronosdb.node.runtime.streams import RelayStream, Stream
+from chronosdb.node.runtime.network.streams import RelayStream, Stream
 from chronosdb.wire.errors import Conflict, ConnectionLost, NotFound
 from chronosdb.wire.text import quoted
 

@@ -27,8 +27,8 @@ from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.controls import ControlAdmin
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
-from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.wire.errors import InvalidArgument
 
 if TYPE_CHECKING:

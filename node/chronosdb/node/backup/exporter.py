@@ -16,7 +16,7 @@ from chronosdb.node.backup.manifest import ORIGIN, log_point
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.runtime.heavy_work import HeavyWork
+from chronosdb.node.runtime.scheduling.heavy_work import HeavyWork
 from chronosdb.raft.offline import encode_view
 from chronosdb.wal import CorruptRecord, Log, OutOfRange
 from chronosdb.wire import messages as m

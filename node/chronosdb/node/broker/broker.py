@@ -40,9 +40,9 @@ from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.future import await_callback
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.future import await_callback
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import (
     CreateTopic,
     DeleteGroup,

@@ -31,7 +31,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for

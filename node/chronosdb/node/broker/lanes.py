@@ -8,7 +8,7 @@ from typing import TypeVar
 
 import trio
 
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 Key = TypeVar("Key")
 Lane = TypeVar("Lane")

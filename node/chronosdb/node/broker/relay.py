@@ -35,10 +35,10 @@ from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.kafka_messages import Item, RelayItems
-from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.runtime.future import await_callback
-from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.future import await_callback
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
 from chronosdb.wire.effects import Effects, has_call_times

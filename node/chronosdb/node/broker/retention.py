@@ -15,8 +15,8 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import FeatureLevel
 
 #: A partition's check interval is its retention time divided by this, within the bounds below.

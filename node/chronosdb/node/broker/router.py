@@ -19,8 +19,8 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
-from chronosdb.node.runtime.admission import Gate
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.scheduling.admission import Gate
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m

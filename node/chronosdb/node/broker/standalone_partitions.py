@@ -27,8 +27,8 @@ from chronosdb.node.partition.opening import OpenPartition, OpenReplica, append_
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.applier import Applier
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import DiskFull, Log, LogCorrupt
 from chronosdb.wire.errors import ChronosError, Overloaded

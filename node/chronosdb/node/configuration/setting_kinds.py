@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
-from chronosdb.node.runtime.cpus import memory_limit, usable_cpus
+from chronosdb.node.runtime.resources.cpus import memory_limit, usable_cpus
 from chronosdb.wire.limits import NAME_PATTERN
 from chronosdb.wire.text import quoted
 from chronosdb.wire.units import (

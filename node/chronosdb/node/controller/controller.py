@@ -45,9 +45,9 @@ from chronosdb.node.replication.messages import (
     decode,
     encode,
 )
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import NodeState, SetNodeState
 from chronosdb.raft.machine.by_machine import MachineOf
 

@@ -9,8 +9,8 @@ import trio
 
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.raft import AlterPartitions, PartitionChange, TopicInfo
 from chronosdb.raft.limits import PARTITION_CHANGES_MAX
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument

@@ -21,9 +21,9 @@ from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.messages import BadMessage, decode, encode
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 

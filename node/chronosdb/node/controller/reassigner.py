@@ -17,7 +17,7 @@ from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.voters import next_change
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.replication.quorum import meets_every_quorum
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.raft import ClusterView, Move, NodeState
 from chronosdb.wire.errors import ChronosError
 

@@ -13,8 +13,8 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft.machine.by_machine import MachineOf, by_machine
 
 #: A disk becomes slow at this delay, if that is also this many times the median of its peers'.

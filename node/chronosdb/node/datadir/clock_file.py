@@ -11,9 +11,9 @@ import trio
 
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.json_file import read_json_file
+from chronosdb.node.runtime.clocks.timekeeper import SavedTime
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.timekeeper import SavedTime
 from chronosdb.wal import DiskFull
 from chronosdb.wal.layout import join
 

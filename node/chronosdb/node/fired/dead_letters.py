@@ -34,8 +34,8 @@ from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, RetryLetters
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.sched import Grant, RunSet
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for

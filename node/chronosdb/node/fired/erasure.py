@@ -31,7 +31,7 @@ from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m

@@ -12,7 +12,7 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.subscription import Holdings, Subscription
 from chronosdb.node.partition.delivering.members import Need
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.sched import Run, RunSet, Stage
 
 _CONCURRENT_INQUIRIES: Final = 1024

@@ -42,7 +42,7 @@ from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT, Mark
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, FindLetter, LetterFound
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wire import encode_batch, partition_for
 from chronosdb.wire import messages as m

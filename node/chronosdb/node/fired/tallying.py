@@ -9,7 +9,7 @@ from typing import Final
 from chronosdb.node.fired.finished import Finished, read_finished
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
-from chronosdb.node.runtime.heavy_work import STEP_BYTES
+from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.wire.tasks import task_of
 
 _STEP_EVENTS: Final = 1024

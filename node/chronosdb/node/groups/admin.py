@@ -33,7 +33,7 @@ from chronosdb.node.groups.local import LocalGroups
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.raft import GroupInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded

@@ -25,8 +25,8 @@ from chronosdb.node.groups.reports import (
 )
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.raft import GroupInfo, NodeState, PutAssignment, TopicInfo
 from chronosdb.raft.limits import COMMAND_BYTES_MAX
 from chronosdb.wire.errors import ChronosError

@@ -27,8 +27,8 @@ from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
 from chronosdb.raft import ClusterView, FeatureLevel
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 

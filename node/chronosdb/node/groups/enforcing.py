@@ -25,8 +25,8 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.raft import NO_LEADER, GroupInfo, SortedMap
 from chronosdb.sched import Demand, KeyLimits, Limits, Quota, Share
 from chronosdb.sched.quota import SHARE_MS

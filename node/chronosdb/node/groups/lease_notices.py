@@ -12,7 +12,7 @@ import trio
 
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.replication.assignment import LeaseView
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 #: Each notice leads to one lookup, and clients up to 0.9.0 ask another node only in every fifth.
 _INTERVAL_S: Final = 0.5

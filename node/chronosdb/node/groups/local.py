@@ -13,8 +13,8 @@ from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.dispatcher import Progress
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import GroupPart, GroupParts
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupMove, GroupPartition
 
 

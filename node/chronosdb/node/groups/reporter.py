@@ -18,8 +18,8 @@ from chronosdb.node.groups.reports import (
 )
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.node.runtime.signal import Signal
 
 logger = logging.getLogger(__name__)
 

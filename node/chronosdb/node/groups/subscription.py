@@ -17,8 +17,8 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.views.roster import LEGACY
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.sched import Run, RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS, WORKER_BUFFER
 from chronosdb.wire.member_tags import entry_of

@@ -16,7 +16,7 @@ from chronosdb.node.controller.failure_domains import outages
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.raft.machine.by_machine import MachineOf, machine_count
 from chronosdb.raft.machine.sites import sites_of

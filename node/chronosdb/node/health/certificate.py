@@ -6,7 +6,7 @@ import datetime as dt
 
 from chronosdb.node.health.report import expires_soon
 from chronosdb.node.monitoring.metric import Metric, single_metric
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.tls.files import TlsFiles
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.wire.messages import Problem

@@ -8,8 +8,8 @@ from typing import Final
 import trio
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.timekeeper import Timekeeper
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.timekeeper import Timekeeper
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE
 

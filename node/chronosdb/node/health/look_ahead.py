@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.health.report import abbreviated
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
 

@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric, single_metric
-from chronosdb.node.runtime.admission import REPORTED_S, Admission, Gate
+from chronosdb.node.runtime.scheduling.admission import REPORTED_S, Admission, Gate
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE
 from chronosdb.wire.text import quoted

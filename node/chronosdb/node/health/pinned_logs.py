@@ -8,8 +8,8 @@ from typing import TypeAlias
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded, try_read
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind

@@ -8,7 +8,7 @@ import trio
 
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.replication.replica_manager import ReplicaManager
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind

@@ -18,9 +18,9 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.partition.trimming.prefix import Shortage
-from chronosdb.node.runtime.disk_watch import DiskWatch
+from chronosdb.node.runtime.disk.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 from chronosdb.wire.units import format_bytes

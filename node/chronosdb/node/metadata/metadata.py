@@ -32,11 +32,11 @@ from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, 
 from chronosdb.node.peers.peers import Peers, RemovedFromCluster
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors as faults
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.clocks.ticks import wait_until
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment, Listeners
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import wait_until
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,

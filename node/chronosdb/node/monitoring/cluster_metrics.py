@@ -9,7 +9,7 @@ from typing import Final
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.replication.replica_manager import ReplicaManager, ReplicaStatus
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.raft import ClusterView, TopicInfo
 
 #: The approximate limit on per-partition lag series. Further partitions are summed.

@@ -12,7 +12,7 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.wal import WalError
 
 #: The number of groups that get their own series: those with the greatest lag.

@@ -8,7 +8,7 @@ import trio
 
 from chronosdb.node.partition.writing.counters import DURATION_S
 from chronosdb.node.partition.writing.histogram import Histogram
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 
 _SLEEP_S: Final = 0.1
 

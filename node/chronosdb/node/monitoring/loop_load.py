@@ -9,10 +9,10 @@ import trio
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.partition.writing.lateness import LATE_MS, Lateness
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.driver import Driver
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.loop.driver import Driver
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 
 _SAMPLE_S: Final = 1.0
 #: `LoopLoad.busy` covers this many intervals between samples.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.resources.budget import Budget
 
 _USED = "Memory held for clients."
 _EVICTED = "Stalled connections and replays dropped to free that memory."

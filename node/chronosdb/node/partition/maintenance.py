@@ -17,8 +17,8 @@ from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import LogLock
 
 
 def maintenance(

@@ -39,8 +39,8 @@ from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import CorruptRecord, Draft, KeyValue, Log, LogOptions, OutOfRange, Record
 
 logger = logging.getLogger(__name__)

@@ -72,10 +72,10 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.gc_tuning import drop_frames, weakly
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.loop_reads import read_retrying
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames, weakly
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, RunSet
 from chronosdb.wal import Log, LogOptions, WalError
 from chronosdb.wire import EventBatch

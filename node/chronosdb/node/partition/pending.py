@@ -24,8 +24,8 @@ from chronosdb.node.partition.views.due_counts import MINUTE_MS
 from chronosdb.node.partition.views.timer_index import Portion
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.changes import CancelManyProposal
-from chronosdb.node.runtime.future import await_callback
-from chronosdb.node.runtime.heavy_work import STEP_BYTES
+from chronosdb.node.runtime.concurrency.future import await_callback
+from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.wire.unreadable import UNREADABLE
 
 logger = logging.getLogger(__name__)

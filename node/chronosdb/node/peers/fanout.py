@@ -16,7 +16,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.gc_tuning import drop_frames
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import ClusterView, FeatureLevel, NodeState, RaftError
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m

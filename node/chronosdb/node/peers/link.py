@@ -34,11 +34,11 @@ from chronosdb.node.peers.membership import PeerList
 from chronosdb.node.peers.send_queue import SendQueue
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.peers.tunnel import Tunnel
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.runtime.streams import Dial, Stream
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.streams import Dial, Stream
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire.errors import Conflict, ConnectionLost
 

@@ -30,7 +30,7 @@ from chronosdb.node.peers.handshake import (
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.peers.tunnel import Tunnel
 from chronosdb.node.runtime.environment import Listeners
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 
 logger = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from chronosdb.node.peers.link import Link, LinkContext
 from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
 from chronosdb.node.peers.membership import PeerInfo, PeerList
 from chronosdb.node.runtime.environment import Listeners, Network
+from chronosdb.node.runtime.network.streams import RelayStream, Stream
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.node.runtime.streams import RelayStream, Stream
 
 
 class RemovedFromCluster(Exception):

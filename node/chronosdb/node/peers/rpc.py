@@ -20,10 +20,10 @@ from msgspec import Meta
 
 from chronosdb.node.peers.frames import BadFrame, Channel
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.runtime.agenda import Work
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.scheduling.agenda import Work
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The limit on concurrent requests from one peer.

@@ -12,8 +12,8 @@ from typing import Final
 import trio
 
 from chronosdb.node.peers.frames import Sealer
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.network.streams import Stream
 
 #: Frames that would exceed this queue size are dropped.
 BYTES_MAX: Final = 32 * 1024 * 1024

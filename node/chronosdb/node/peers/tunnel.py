@@ -11,8 +11,8 @@ import trio
 from typing_extensions import override
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer
-from chronosdb.node.runtime.poller import Defer
-from chronosdb.node.runtime.streams import Receiver, RelayStream, Stream
+from chronosdb.node.runtime.loop.poller import Defer
+from chronosdb.node.runtime.network.streams import Receiver, RelayStream, Stream
 from chronosdb.wire.unreadable import UNREADABLE
 
 

@@ -19,9 +19,9 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
 from chronosdb.node.processes.exposition import merged
 from chronosdb.node.processes.process import WorkerProcess
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.admission import Admission
 from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.scheduling.admission import Admission
 from chronosdb.wire.problems import ProblemKind
 
 TIMEOUT_S: Final = 5.0

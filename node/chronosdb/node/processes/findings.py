@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.node.health.overload import describe_overload
 from chronosdb.node.health.report import abbreviated
-from chronosdb.node.runtime.admission import Admission
+from chronosdb.node.runtime.scheduling.admission import Admission
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE, ProblemKind
 

@@ -18,9 +18,9 @@ from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.processes.findings import FindingsSender
 from chronosdb.node.processes.link import LINK_VARIABLE, SupervisorLink
 from chronosdb.node.processes.ready_message import HEARTBEAT_S, READY_DECODER, ReadyMessage
-from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.runtime.socket_passing import ConnectionSender
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.network.socket_passing import ConnectionSender
+from chronosdb.node.runtime.network.streams import TcpStream
 from chronosdb.wire.messages import Problem
 
 logger = logging.getLogger(__name__)

@@ -21,11 +21,11 @@ from chronosdb.node.frontends.http.exchange import Disconnected, Exchange, Heade
 from chronosdb.node.frontends.http.parsing import Unparsable, take_response_head
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.processes.ready_message import ReadyMessage
-from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.runtime.input_buffer import InputBuffer
-from chronosdb.node.runtime.streams import Stream
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.input_buffer import InputBuffer
+from chronosdb.node.runtime.network.streams import Stream
 
 _CONNECT_S: Final = 2.0
 #: Longer than a worker allows for a request's body and a long poll together.

@@ -26,9 +26,9 @@ from chronosdb.node.processes.findings import FindingsReceiver
 from chronosdb.node.processes.link import SupervisorLink
 from chronosdb.node.processes.proxy import TIMELINE, WorkerProxy
 from chronosdb.node.processes.ready_message import ReadyMessage
-from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
-from chronosdb.node.runtime.socket_passing import ConnectionReceiver
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.socket_passing import ConnectionReceiver
 
 
 class SupervisedNode:

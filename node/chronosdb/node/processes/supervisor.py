@@ -33,11 +33,11 @@ from chronosdb.node.processes.link import SupervisorLink
 from chronosdb.node.processes.process import WorkerProcess
 from chronosdb.node.processes.proxy import WorkerProxy
 from chronosdb.node.processes.worker_set import WorkerSet
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.socket_passing import peek
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.socket_passing import peek
+from chronosdb.node.runtime.network.streams import TcpStream
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.wal import DataDir
 from chronosdb.wal.layout import join

@@ -38,9 +38,9 @@ from chronosdb.node.processes.link import SupervisorLink
 from chronosdb.node.processes.membership import Membership
 from chronosdb.node.processes.preflight import directory_obstacle, port_obstacle
 from chronosdb.node.processes.process import WorkerFailed, WorkerProcess, WorkerRemoved
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.wal import DataDir
 
 logger = logging.getLogger(__name__)

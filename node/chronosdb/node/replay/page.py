@@ -15,7 +15,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.peers.stateless_messages import ReplayPage
 from chronosdb.node.replay.streams import Replays
-from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import error_from_wire
 

@@ -19,10 +19,10 @@ from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, latest_dues, state_column
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.budget import Budget, Share
-from chronosdb.node.runtime.gc_tuning import weakly
-from chronosdb.node.runtime.loop_reads import read_retrying
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
+from chronosdb.node.runtime.resources.budget import Budget, Share
+from chronosdb.node.runtime.resources.gc_tuning import weakly
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotLeader, Overloaded

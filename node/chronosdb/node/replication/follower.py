@@ -32,9 +32,9 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
-from chronosdb.node.runtime.gc_tuning import weakly
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.resources.gc_tuning import weakly
 from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Point, Record
 
 logger = logging.getLogger(__name__)

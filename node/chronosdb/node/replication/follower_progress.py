@@ -23,7 +23,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
 from chronosdb.wal import Log
 
 #: This much of the log's tail is assumed to be in the page cache, and is read on the event loop.

@@ -14,7 +14,7 @@ import trio
 from chronosdb.node.partition.history import FixedEnd, History
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.reading.fetcher import Fetcher
-from chronosdb.node.runtime.locks import LogLock
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.wal import Log
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.messages.replay import CommittedRange

@@ -16,8 +16,8 @@ import trio
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.quorum import fewest_machines, grown, shrunk
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 
 logger = logging.getLogger(__name__)
 

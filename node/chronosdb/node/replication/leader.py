@@ -27,8 +27,8 @@ from chronosdb.node.replication.assignment import Assignment, LeaseView
 from chronosdb.node.replication.follower_progress import FollowerProgress, LeaderEpoch
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.sender import Sender
-from chronosdb.node.runtime.gc_tuning import weakly
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.resources.gc_tuning import weakly
 from chronosdb.wal import CorruptRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
 

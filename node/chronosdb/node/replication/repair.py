@@ -35,8 +35,8 @@ from chronosdb.node.replication.messages import (
     decode,
     encode,
 )
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import (
     BadCopy,
     CorruptRecord,

@@ -45,9 +45,9 @@ from chronosdb.node.replication.repair import (
     repair_closed,
     until_corrupt,
 )
-from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.locks import LogLock
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogCorrupt, Point, UnreadableTail
 
 #: Interval between checks of a full disk.

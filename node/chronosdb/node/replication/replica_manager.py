@@ -47,8 +47,8 @@ from chronosdb.node.replication.readiness import could_lead
 from chronosdb.node.replication.repair import RepairCounters, Repairer, serve_record
 from chronosdb.node.replication.replica import Replica, ReplicaContext
 from chronosdb.node.replication.sender import Sender
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.wal import DiskFull, Log
 
 logger = logging.getLogger(__name__)

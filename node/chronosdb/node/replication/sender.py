@@ -37,8 +37,8 @@ from chronosdb.node.replication.messages import (
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.wal import CorruptRecord, LogClosed, OutOfFiles, OutOfRange
 
 logger = logging.getLogger(__name__)

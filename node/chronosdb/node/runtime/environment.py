@@ -23,14 +23,14 @@ from typing_extensions import override
 from chronosdb import wal
 from chronosdb.client.runtime.names import DENIED_KEEP_S, NODE_NAMES, Names
 from chronosdb.client.runtime.race import Race
-from chronosdb.node.runtime.admission import Admission
-from chronosdb.node.runtime.async_fsync import OnEnded
-from chronosdb.node.runtime.clock import Clock, system_clock
-from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
-from chronosdb.node.runtime.heavy_work import HeavyWork
-from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
-from chronosdb.node.runtime.threads import WorkerThreads
-from chronosdb.node.runtime.watched_views import WatchedViews
+from chronosdb.node.runtime.clocks.clock import Clock, system_clock
+from chronosdb.node.runtime.disk.async_fsync import OnEnded
+from chronosdb.node.runtime.disk.disk_watch import DiskWatch, WatchedDisk
+from chronosdb.node.runtime.disk.threads import WorkerThreads
+from chronosdb.node.runtime.disk.watched_views import WatchedViews
+from chronosdb.node.runtime.network.streams import Stream, TcpListener, TcpStream, open_listeners
+from chronosdb.node.runtime.scheduling.admission import Admission
+from chronosdb.node.runtime.scheduling.heavy_work import HeavyWork
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue
 from chronosdb.wal.disk import File

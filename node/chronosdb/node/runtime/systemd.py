@@ -8,7 +8,7 @@ from collections.abc import MutableMapping
 
 import trio
 
-from chronosdb.node.runtime.streams import send_local_datagram
+from chronosdb.node.runtime.network.streams import send_local_datagram
 
 logger = logging.getLogger(__name__)
 

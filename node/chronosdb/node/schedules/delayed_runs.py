@@ -12,7 +12,7 @@ from typing import Final, final
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import INTERNAL
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.node.schedules.schedule import Plan
 from chronosdb.raft import FeatureLevel, NoteDelayedRuns, ScheduleInfo

@@ -18,7 +18,7 @@ import trio
 
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
-from chronosdb.node.runtime.ticks import next_tick_s
+from chronosdb.node.runtime.clocks.ticks import next_tick_s
 
 #: Within this time a deposed leader either notices or loses its node lease.
 _LEASE_S: Final = 2.0

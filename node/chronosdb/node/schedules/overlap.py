@@ -23,8 +23,8 @@ from chronosdb.node.partition.ancestry import Ancestry
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.peers.fanout_messages import CheckRuns, RunsChecked
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.tasks import run_each
 from chronosdb.node.schedules.agenda import STEP
 from chronosdb.node.schedules.schedule import Plan, occurrence_of, spec_of
 from chronosdb.raft import RecordRuns

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.node.schedules.schedule import LEAD_MS
 from chronosdb.raft import FeatureLevel, RewindSchedules, ScheduleInfo
 from chronosdb.raft.limits import SCHEDULE_MARKS_MAX

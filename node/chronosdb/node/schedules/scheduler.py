@@ -27,10 +27,10 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.node.runtime.loop_reads import read_retrying
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.schedules.agenda import STEP, ScheduleHeap
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.overdue import OverduePlan

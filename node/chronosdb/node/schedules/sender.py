@@ -19,7 +19,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, PublishOccurrence
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import row_bytes
 from chronosdb.raft import FeatureLevel, ScheduleInfo

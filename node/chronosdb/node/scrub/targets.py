@@ -7,7 +7,7 @@ from typing import Protocol
 from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.runtime.locks import LogLock
+from chronosdb.node.runtime.concurrency.locks import LogLock
 
 
 class ScrubTarget(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.stored.due import BEGINNING, NEVER, NEVER_MS
-from chronosdb.node.runtime.heavy_work import HeavyWork
+from chronosdb.node.runtime.scheduling.heavy_work import HeavyWork
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.scrub.throttle import Throttle
 from chronosdb.wal import ViewsCorrupt

@@ -20,8 +20,8 @@ from chronosdb.node.partition.division import Division
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import mark_for_removal, unmark
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.splitting.survey import NEAR_BYTES
 from chronosdb.raft import SplitPhase, TopicInfo
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogClosed, OutOfFiles, OutOfRange, Point

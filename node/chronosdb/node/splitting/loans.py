@@ -41,9 +41,9 @@ from chronosdb.node.peers.split_messages import (
     PassAck,
     StopLoans,
 )
-from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.runtime.future import await_callback
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.future import await_callback
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.limits import MAX_ACK_RUNS

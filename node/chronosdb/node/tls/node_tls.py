@@ -14,7 +14,7 @@ from typing_extensions import override
 from chronosdb.common.tls import TlsSession
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.runtime.environment import Environment, Listeners, Network
-from chronosdb.node.runtime.streams import Dial, Stream
+from chronosdb.node.runtime.network.streams import Dial, Stream
 from chronosdb.node.tls.files import TlsFiles
 from chronosdb.node.tls.streams import Acceptor, TlsListener, TlsStream
 from chronosdb.wire.errors import TlsError

@@ -14,8 +14,8 @@ import trio
 from typing_extensions import override
 
 from chronosdb.common.tls import TlsSession, is_tls
-from chronosdb.node.runtime.poller import Defer
-from chronosdb.node.runtime.streams import Receiver, Stream
+from chronosdb.node.runtime.loop.poller import Defer
+from chronosdb.node.runtime.network.streams import Receiver, Stream
 from chronosdb.wire.errors import TlsError
 
 logger = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from chronosdb.node.configuration.config import Address, Config
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.guard import Guard
-from chronosdb.node.runtime.admission import Admission
+from chronosdb.node.runtime.scheduling.admission import Admission
 from tests.support.http_transport import MemoryTransport, server_of
 
 EXPOSED = {"http": Address("0.0.0.0", 8080), "insecure_i_know": True}

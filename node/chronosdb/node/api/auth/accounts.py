@@ -12,7 +12,7 @@ from chronosdb.node.api.auth.directory import ROLE_KEY, USER_KEY, Directory
 from chronosdb.node.api.auth.grants import ADMIN, ROLE_PREFIX, canonical
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.raft import FeatureLevel, SwapAccount
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACCOUNT_BYTES, MAX_TIME_MS

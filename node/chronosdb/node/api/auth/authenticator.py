@@ -16,7 +16,7 @@ from chronosdb.node.api.auth.directory import ADMIN_USER, ROLE_KEY, USER_KEY
 from chronosdb.node.api.auth.rate_limiter import RateLimiter
 from chronosdb.node.api.auth.user_policy import UserPolicy
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.wire.errors import AuthError, ChronosError, Overloaded
 from chronosdb.wire.messages import UserInfo
 from chronosdb.wire.text import quoted

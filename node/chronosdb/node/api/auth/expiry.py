@@ -7,8 +7,8 @@ from typing import Final
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.health.report import TOKEN_EXPIRING, expires_soon
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.pacer import Pacer
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.pacer import Pacer
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE
 from chronosdb.wire.times import format_time

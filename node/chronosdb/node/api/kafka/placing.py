@@ -29,7 +29,7 @@ from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.produce import Forwarded, ProducedBatch
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.kafka_messages import FindRepeats, RepeatsFound
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m

@@ -22,7 +22,7 @@ from chronosdb.node.partition.writing.produce import (
 )
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m

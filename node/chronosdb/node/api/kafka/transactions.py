@@ -36,9 +36,9 @@ from chronosdb.node.partition.writing.proposals import WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import kafka_messages as k
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, Offset
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wal import Draft
 from chronosdb.wire import messages as m

@@ -22,7 +22,7 @@ from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.sequencing import PublishStreams, Ticket
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
-from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded, try_read
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m

@@ -16,8 +16,8 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.guarded import guard_failed
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
-from chronosdb.node.runtime.loop_reads import ReadNeeded, try_read
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded, try_read
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m

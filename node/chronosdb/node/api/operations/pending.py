@@ -16,7 +16,7 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleWhere
 from chronosdb.node.peers.task_messages import RescheduleByTask
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument

@@ -19,7 +19,7 @@ from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import LeaseReport
 from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.runs import decode_running, decode_runs, decode_times, encode_runs
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m

@@ -31,7 +31,7 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.raft import FeatureLevel, SwapWebhook, WebhookRecord
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound

@@ -10,10 +10,10 @@ import trio
 from chronosdb.common.bulk import FEW_PARTITIONS, may_hold
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Service, Session
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.messages import SplitTopic
 

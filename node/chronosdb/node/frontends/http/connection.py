@@ -34,12 +34,12 @@ from chronosdb.node.frontends.http.parsing import (
     body_of,
     take_short_head,
 )
-from chronosdb.node.runtime.admission import Waiter
-from chronosdb.node.runtime.budget import STEP_BYTES, Budget
-from chronosdb.node.runtime.input_buffer import InputBuffer
-from chronosdb.node.runtime.reusable_scope import ReusableScope
-from chronosdb.node.runtime.streams import Stream
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.concurrency.reusable_scope import ReusableScope
+from chronosdb.node.runtime.network.input_buffer import InputBuffer
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources.budget import STEP_BYTES, Budget
+from chronosdb.node.runtime.scheduling.admission import Waiter
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple, TypeAlias
 import trio
 
 from chronosdb.node.api.access import Credentials
-from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
-from chronosdb.node.runtime.reusable_scope import ReusableScope
+from chronosdb.node.runtime.concurrency.reusable_scope import ReusableScope
+from chronosdb.node.runtime.resources.budget import STEP_BYTES, Budget, Share
 
 #: Released TypeScript clients take any other name for a proxy's.
 SERVER: Final = b"hypercorn-h11"

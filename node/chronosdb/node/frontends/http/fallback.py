@@ -35,7 +35,7 @@ from chronosdb.node.frontends.http.exchange import (
     headers_of,
 )
 from chronosdb.node.frontends.http.parsing import MAX_HEAD_BYTES
-from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.resources.budget import Budget
 
 _Message: TypeAlias = dict[str, Any]
 _Receive: TypeAlias = Callable[[], Awaitable[_Message]]

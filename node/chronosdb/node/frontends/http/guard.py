@@ -12,7 +12,7 @@ from chronosdb.node.frontends.http.counts import RequestCounts
 from chronosdb.node.frontends.http.exchange import App, Exchange
 from chronosdb.node.frontends.http.pacing import COST, Pacing
 from chronosdb.node.frontends.http.problems import HttpError
-from chronosdb.node.runtime.admission import Admission
+from chronosdb.node.runtime.scheduling.admission import Admission
 from chronosdb.wire.text import quoted
 
 #: The User-Agent of webhook requests.

@@ -25,8 +25,14 @@ from chronosdb.node.frontends.http.exchange import (
 )
 from chronosdb.node.frontends.http.parsing import HEAD_END, SHORT_HEAD_BYTES, Unparsable, parse_head
 from chronosdb.node.frontends.http.problems import HttpError
-from chronosdb.node.runtime.admission import OVERLOADED, UNIT_BYTES, Admission, Ticket, Waiter
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.network.streams import TcpStream
+from chronosdb.node.runtime.scheduling.admission import (
+    OVERLOADED,
+    UNIT_BYTES,
+    Admission,
+    Ticket,
+    Waiter,
+)
 
 #: The routes that keep running jobs alive, and those with which an operator finds and stops a load.
 _URGENT: Final = re.compile(

@@ -9,7 +9,7 @@ import msgspec
 
 from chronosdb.common.advice import reworded
 from chronosdb.node.frontends.http.exchange import Exchange, Headers
-from chronosdb.node.runtime.gc_tuning import drop_frames
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError
 
 PROBLEM_JSON: Final = "application/problem+json"

@@ -7,7 +7,7 @@ from typing import Any
 
 from chronosdb.common.refusals import refused_ids
 from chronosdb.node.frontends.http.problems import detail_of
-from chronosdb.node.runtime.gc_tuning import drop_frames
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError
 
 

@@ -19,8 +19,8 @@ from chronosdb.node.frontends.http.endpoint import Endpoint
 from chronosdb.node.frontends.http.exchange import Disconnected, Exchange, Headers
 from chronosdb.node.frontends.http.models import with_objects
 from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.timeouts import Timeouts
 from chronosdb.wire.errors import AuthError, ChronosError, Overloaded, Timeout
 
 logger = logging.getLogger(__name__)

@@ -13,13 +13,13 @@ from chronosdb.node.frontends.http.connection import Connection, Port
 from chronosdb.node.frontends.http.exchange import App, Remote
 from chronosdb.node.frontends.http.pacing import FirstPublish, Pacing
 from chronosdb.node.frontends.http.parsing import Unparsable
-from chronosdb.node.runtime.addresses import split_address
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.clocks.timeouts import Timeouts
 from chronosdb.node.runtime.environment import address_in_errors
-from chronosdb.node.runtime.socket_passing import peek
-from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
-from chronosdb.node.runtime.timeouts import Timeouts
+from chronosdb.node.runtime.network.addresses import split_address
+from chronosdb.node.runtime.network.socket_passing import peek
+from chronosdb.node.runtime.network.streams import Stream, TcpListener, TcpStream, open_listeners
+from chronosdb.node.runtime.resources.budget import Budget
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 
 logger = logging.getLogger(__name__)

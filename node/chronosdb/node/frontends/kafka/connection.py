@@ -27,11 +27,11 @@ from chronosdb.node.frontends.kafka.primitives import INT32
 from chronosdb.node.frontends.kafka.responses import Responses
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.output_queue import OutputQueue
-from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.wire.errors import ChronosError, Overloaded, ProtocolError
 from chronosdb.wire.limits import MAX_FRAME_BYTES, MAX_HANDSHAKE_FRAME_BYTES
 

@@ -22,8 +22,8 @@ from chronosdb.node.frontends.kafka.schema import (
     Schema,
     schemas_of,
 )
-from chronosdb.node.runtime.admission import UNIT_BYTES, Waiter
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.scheduling.admission import UNIT_BYTES, Waiter
 from chronosdb.wire.errors import ChronosError, ProtocolError
 
 _Args = TypeVarTuple("_Args")

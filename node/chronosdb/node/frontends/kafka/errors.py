@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode
-from chronosdb.node.runtime.gc_tuning import drop_frames
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire import errors
 from chronosdb.wire.errors import ChronosError
 

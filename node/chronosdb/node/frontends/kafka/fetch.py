@@ -17,8 +17,8 @@ from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
 from chronosdb.node.frontends.kafka.metadata import topic_uuid
 from chronosdb.node.frontends.kafka.record_encoder import RecordEncoder
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
-from chronosdb.node.runtime.budget import Share
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.resources.budget import Share
 from chronosdb.wire.errors import ChronosError
 
 #: Limits on what a client may ask for: one response, one read of a partition, and a long poll.

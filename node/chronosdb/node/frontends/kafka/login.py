@@ -9,7 +9,7 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.node.api.base_session import Sink
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Response
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.wire.errors import AuthError, ChronosError
 
 _PLAIN: Final = "PLAIN"

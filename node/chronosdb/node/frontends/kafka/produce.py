@@ -24,8 +24,8 @@ from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordD
 from chronosdb.node.frontends.kafka.record_format import BatchHeader
 from chronosdb.node.frontends.kafka.responses import Slot
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.concurrency.tasks import run_each
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_FRAME_BYTES
 from chronosdb.wire.text import printable, quoted

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from chronosdb.node.api.base_session import Work
 from chronosdb.node.frontends.kafka.schema import Response
-from chronosdb.node.runtime.budget import Budget, Share
+from chronosdb.node.runtime.resources.budget import Budget, Share
 from chronosdb.wire.errors import ChronosError
 
 

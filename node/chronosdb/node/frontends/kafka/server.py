@@ -10,9 +10,9 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.apis import declare_apis
 from chronosdb.node.frontends.kafka.connection import Connection
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment, Listeners
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 
 logger = logging.getLogger(__name__)
 

@@ -10,8 +10,8 @@ from typing_extensions import override
 
 from chronosdb.node.api.base_session import Work
 from chronosdb.node.frontends.native.requests import Requests
-from chronosdb.node.runtime.admission import UNIT_BYTES, Gate, Ticket
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.scheduling.admission import UNIT_BYTES, Gate, Ticket
 from chronosdb.wire import messages as m
 
 NewWork: TypeAlias = m.Publish | m.Replace | m.Change

@@ -26,10 +26,10 @@ from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.output_queue import OutputQueue
 from chronosdb.node.frontends.native.relay import ConnectionRelay
 from chronosdb.node.frontends.native.requests import Requests
-from chronosdb.node.runtime.admission import UNIT_BYTES, Gate
-from chronosdb.node.runtime.agenda import Agenda, WakeQueue
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.scheduling.admission import UNIT_BYTES, Gate
+from chronosdb.node.runtime.scheduling.agenda import Agenda, WakeQueue
 from chronosdb.wire import Role, Session, State
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError

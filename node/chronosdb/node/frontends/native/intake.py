@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
+from chronosdb.node.runtime.resources.budget import STEP_BYTES, Budget, Share
 
 #: A frame up to this size never waits, so that acks, pings and small publishes always get through.
 _SMALL_BYTES: Final = 64 * 1024

@@ -8,9 +8,9 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources.budget import STEP_BYTES, Budget, Share
 
 #: Deliveries pause while this many bytes are queued.
 _DELIVERY_BYTES: Final = 4 * 1024 * 1024

@@ -13,9 +13,9 @@ from typing import Final
 import trio
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
-from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
-from chronosdb.node.runtime.streams import RelayStream, Stream
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.network.streams import RelayStream, Stream
+from chronosdb.node.runtime.resources.budget import STEP_BYTES, Budget, Share
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 

@@ -15,10 +15,10 @@ from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.operation import OPERATIONS, arguments_of
 from chronosdb.node.api.operations.leaders import LEADER_REQUESTS
 from chronosdb.node.api.service import Service, Session
-from chronosdb.node.runtime.admission import OVERLOADED
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources.budget import Budget
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
+from chronosdb.node.runtime.scheduling.admission import OVERLOADED
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     AuthError,

@@ -15,7 +15,7 @@ from chronosdb.node.configuration.origins import Origin
 from chronosdb.node.frontends.webhooks.link import BROKEN, Link, NoResponse, NotSent
 from chronosdb.node.frontends.webhooks.request import Headers
 from chronosdb.node.runtime.environment import Network, open_first
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.node.tls.streams import TlsStream
 from chronosdb.wire.errors import InvalidArgument, TlsError
 

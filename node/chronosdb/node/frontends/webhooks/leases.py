@@ -11,8 +11,8 @@ import trio
 
 from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, SettleLeases, Verdict
 from chronosdb.node.api.service import Session
-from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)

@@ -14,7 +14,7 @@ from chronosdb.node.frontends.webhooks.messages import (
     encode_request,
 )
 from chronosdb.node.frontends.webhooks.request import Headers
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.network.streams import Stream
 from chronosdb.wire.errors import TlsError
 
 #: A handler may still be working while it writes a 2xx, so that body is read until it ends.

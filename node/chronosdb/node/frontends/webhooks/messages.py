@@ -13,7 +13,7 @@ import h11
 import httptools
 
 from chronosdb.node.frontends.webhooks.request import Headers
-from chronosdb.node.runtime.gc_tuning import drop_frames
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 
 HEAD_BYTES_MAX: Final = 64 * 1024
 

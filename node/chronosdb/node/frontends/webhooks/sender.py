@@ -28,9 +28,9 @@ from chronosdb.node.frontends.webhooks.line import Place
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
 from chronosdb.node.frontends.webhooks.statuses import UNAVAILABLE, Result, is_timeout, status_of
-from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.limits import MAX_REASON_CHARS

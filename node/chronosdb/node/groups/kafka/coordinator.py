@@ -32,9 +32,9 @@ from chronosdb.node.groups.kafka.values import (
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import FeatureLevel, NodeState
 from chronosdb.wire.errors import Overloaded
 

@@ -22,7 +22,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.offsets import commit_offset
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from chronosdb.node.partition.delivering.group import FORMER_HOLDER, Group
 from chronosdb.node.partition.delivering.members import Member
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError

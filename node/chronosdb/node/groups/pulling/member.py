@@ -19,8 +19,8 @@ from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import GroupNews, Lease, LeasesLost, Pull, SettleLeases
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.gc_tuning import weakly
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.resources.gc_tuning import weakly
 from chronosdb.sched import RunSet, Stage
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost

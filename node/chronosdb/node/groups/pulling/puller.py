@@ -35,11 +35,11 @@ from chronosdb.node.peers.stateless_messages import (
     Pulled,
     SettleLeases,
 )
-from chronosdb.node.runtime.budget import Budget
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.random_source import RandomSource
-from chronosdb.node.runtime.tasks import run_each
+from chronosdb.node.runtime.resources.budget import Budget
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded

@@ -27,9 +27,9 @@ from chronosdb.node.peers.stateless_messages import (
     PullMode,
     SettleLeases,
 )
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 

@@ -26,9 +26,9 @@ from chronosdb.node.peers.stateless_messages import (
     LeaseNews,
     WatchLeases,
 )
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.gc_tuning import drop_frames
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound

@@ -43,8 +43,8 @@ from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, ignore
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     FairQueue,
     GroupQueue,

@@ -14,8 +14,8 @@ from typing import Final
 
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.stored.records import Run, SettleReason
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.sched import RunSet
 
 _REVIEW_MS: Final = 1000

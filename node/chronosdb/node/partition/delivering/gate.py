@@ -13,8 +13,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.runtime.agenda import Agenda, Work
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.scheduling.agenda import Agenda, Work
 from chronosdb.sched import Demand, GroupQueue, Limits, Share
 from chronosdb.sched.quota import UNLIMITED
 

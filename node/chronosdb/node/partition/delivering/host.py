@@ -10,8 +10,8 @@ from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.repeats import Repeats
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.writing.committer import Committer
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 
 
 class Host(NamedTuple):

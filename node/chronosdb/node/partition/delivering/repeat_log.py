@@ -21,7 +21,7 @@ from chronosdb.node.partition.delivering.reasons import Reason
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.stored.targeted import as_published
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire.messages import WorkerInfo

@@ -13,7 +13,7 @@ from chronosdb.node.partition.views.roster import Roster, pack_entries
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 
 #: The most entries, and the most runs of a handover, in one record.

@@ -31,8 +31,8 @@ from chronosdb.node.partition.views.outcomes import Mark, by_group
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.concurrency.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wire.errors import ChronosError, Overloaded
 

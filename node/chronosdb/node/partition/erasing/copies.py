@@ -23,8 +23,8 @@ from chronosdb.node.partition.erasing.blanking import hidden_changes
 from chronosdb.node.partition.index.indexer import Indexers
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import LogLock
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DiskFull, OutOfRange, SegmentInfo, WalError
 from chronosdb.wal.disk import full_disk_is_clean

@@ -23,8 +23,8 @@ import trio
 from chronosdb.node.partition.erasing.blanking import Blanking, Effects, tail_changes
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
+from chronosdb.node.runtime.concurrency.locks import LogLock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import (
     Change,
     DiskFull,

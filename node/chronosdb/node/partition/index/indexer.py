@@ -19,8 +19,8 @@ from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored.log_time import LogTime
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 
 logger = logging.getLogger(__name__)

@@ -23,9 +23,9 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.heavy_work import STEP_BYTES
-from chronosdb.node.runtime.loop_reads import read_retrying
+from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import ALL_VISIBLE, Visible
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ import trio
 from chronosdb.node.partition.stored.due import NOTHING, Due
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.heavy_work import STEP_BYTES
+from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.wal import OutOfRange, WalError
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.runtime.loop_reads import CURRENT, ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import CURRENT, ReadNeeded
 
 _InThread: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 

@@ -17,8 +17,8 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.page import streaks
 from chronosdb.node.partition.stored.reader import Slice, count_of
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.node.runtime.agenda import Agenda
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.scheduling.agenda import Agenda
 from chronosdb.wal import WalError
 
 #: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.

@@ -47,9 +47,9 @@ from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.loop_reads import read_retrying
 from chronosdb.sched import PendingSet
 from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded

@@ -30,7 +30,7 @@ from chronosdb.node.partition.views.id_table import (
     entries_of,
     search,
 )
-from chronosdb.node.runtime.loop_reads import once
+from chronosdb.node.runtime.disk.loop_reads import once
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue
 

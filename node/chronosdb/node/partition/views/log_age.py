@@ -17,7 +17,7 @@ import msgspec
 
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.dedup_expiry import Place
-from chronosdb.node.runtime.timekeeper import CREDIBLE_STEP_MS
+from chronosdb.node.runtime.clocks.timekeeper import CREDIBLE_STEP_MS
 from chronosdb.wal import KeyValue
 
 #: Log time that is ahead by less is left for the clock to catch up with.

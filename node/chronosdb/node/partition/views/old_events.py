@@ -27,7 +27,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.groups import Groups
-from chronosdb.node.runtime.heavy_work import STEP_BYTES
+from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wal import CorruptRecord, KeyValue, OutOfFiles, OutOfRange
 

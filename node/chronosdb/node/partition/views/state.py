@@ -47,8 +47,8 @@ from chronosdb.node.partition.views.rebuild import Rebuild
 from chronosdb.node.partition.views.stored_results import StoredResults
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.node.runtime.disk_watch import DiskWatch
-from chronosdb.node.runtime.loop_reads import CURRENT
+from chronosdb.node.runtime.disk.disk_watch import DiskWatch
+from chronosdb.node.runtime.disk.loop_reads import CURRENT
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log, Record

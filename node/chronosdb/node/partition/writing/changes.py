@@ -18,7 +18,7 @@ from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing import cancel_results
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
-from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW

@@ -19,11 +19,11 @@ import trio
 from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.disk.loop_reads import read_retrying
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.gc_tuning import weakly
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.loop_reads import read_retrying
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.resources.gc_tuning import weakly
 from chronosdb.wal import CorruptRecord
 
 logger = logging.getLogger(__name__)

@@ -27,11 +27,11 @@ from chronosdb.node.partition.writing.closing import Closing
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.journal_writer import IDLE, JournalWriter
 from chronosdb.node.partition.writing.lateness import Lateness
-from chronosdb.node.runtime.agenda import Agenda, Work
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.scheduling.agenda import Agenda, Work
 from chronosdb.wal import DiskFull, Journal, Log, Point
 from chronosdb.wal.journal import JOURNAL_BYTES_MAX
 

@@ -55,11 +55,11 @@ from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.partition.writing.stamper import Stamper
 from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.loop_reads import ReadNeeded
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import (
     CorruptRecord,

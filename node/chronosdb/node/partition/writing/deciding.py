@@ -13,7 +13,7 @@ from chronosdb.node.partition.writing.coalescing import Published, coalesce
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.wal import CorruptRecord, Draft, OutOfFiles, OutOfRange
 from chronosdb.wire.errors import ChronosError
 

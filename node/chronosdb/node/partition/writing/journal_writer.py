@@ -15,9 +15,9 @@ import trio
 
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.disk.threads import COMMIT_BLOCK_MS
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.threads import COMMIT_BLOCK_MS
 from chronosdb.wal import Journal
 
 #: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.

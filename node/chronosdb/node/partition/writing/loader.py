@@ -11,8 +11,8 @@ import trio
 from chronosdb.node.partition.views.hidden import SPLIT_OPENING_S
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.signal import Signal
 
 
 class Loader:

@@ -17,11 +17,11 @@ import trio
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor, timed
-from chronosdb.node.runtime.agenda import Work
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.locks import LogLock
+from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.locks import LogLock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.scheduling.agenda import Work
 from chronosdb.wal import SEAL_KIND, DiskFull, Draft, Journal, Log, Record, TooLarge
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
 

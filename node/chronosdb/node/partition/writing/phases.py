@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Final, final
 
 from chronosdb.node.partition.writing.staging import Proposal
-from chronosdb.node.runtime.loop_reads import KeptReads
+from chronosdb.node.runtime.disk.loop_reads import KeptReads
 from chronosdb.wire.errors import ChronosError
 
 

@@ -27,7 +27,7 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
-from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
 from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch

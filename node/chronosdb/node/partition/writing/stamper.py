@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from chronosdb.node.partition.stored.log_time import Correction, LogTime, clock_record
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clocks.clock import Clock
 from chronosdb.wal import Draft, Log
 
 #: Log time that is ahead by less stands still until the clock has caught up.

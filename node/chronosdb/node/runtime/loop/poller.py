@@ -16,7 +16,7 @@ from typing import Final, TypeAlias, final
 
 import trio
 
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 _BUFFER_BYTES: Final = 256 * 1024
 _READABLE: Final[int] = getattr(select, "EPOLLIN", selectors.EVENT_READ)

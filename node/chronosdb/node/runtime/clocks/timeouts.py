@@ -9,7 +9,7 @@ from typing import Final, TypeVar, final
 
 import trio
 
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 T = TypeVar("T")
 

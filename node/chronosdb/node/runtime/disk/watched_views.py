@@ -16,8 +16,8 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Final, NamedTuple, final
 
-from chronosdb.node.runtime.disk_watch import DiskWatch
-from chronosdb.node.runtime.loop_reads import CURRENT, KeptReads
+from chronosdb.node.runtime.disk.disk_watch import DiskWatch
+from chronosdb.node.runtime.disk.loop_reads import CURRENT, KeptReads
 from chronosdb.wal import KeyValue
 
 Row = tuple[bytes, bytes]

@@ -23,8 +23,8 @@ from typing import Final, final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.network.streams import Stream
 
 OVERLOADED: Final = "the node has more requests than it can serve; try again later"
 

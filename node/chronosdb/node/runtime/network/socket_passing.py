@@ -12,7 +12,7 @@ from typing import Final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.streams import TcpStream
+from chronosdb.node.runtime.network.streams import TcpStream
 
 logger = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, final
 
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.network.streams import Stream
 
 #: Reading pauses while the buffer holds this much, until its owner asks for more.
 _PAUSE_BYTES: Final = 64 * 1024

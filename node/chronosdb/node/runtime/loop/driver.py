@@ -32,11 +32,11 @@ from typing import Final, TypeAlias, TypeVar, final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime import gc_tuning
-from chronosdb.node.runtime.alarm import Alarm
-from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.poller import CURRENT_POLLER, Poller
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.future import Future
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.loop.alarm import Alarm
+from chronosdb.node.runtime.loop.poller import CURRENT_POLLER, Poller
+from chronosdb.node.runtime.resources import gc_tuning
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 logger = logging.getLogger(__name__)
 

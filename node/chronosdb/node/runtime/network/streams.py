@@ -20,8 +20,8 @@ from typing import TypeAlias, final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime import open_files
-from chronosdb.node.runtime.poller import Defer, Poller, current_poller
+from chronosdb.node.runtime.loop.poller import Defer, Poller, current_poller
+from chronosdb.node.runtime.resources import open_files
 
 _READ_BYTES = 64 * 1024
 #: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv in Linux's `struct tcp_info`.

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Final, TypeAlias, final
 
-from chronosdb.node.runtime.poller import Poller
+from chronosdb.node.runtime.loop.poller import Poller
 
 #: Receives the error of a sync or commit that has ended, or None. It must not raise.
 OnEnded: TypeAlias = Callable[[BaseException | None], None]

@@ -19,10 +19,10 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.runtime.driver import Turn, current_driver
-from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
-from chronosdb.node.runtime.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
+from chronosdb.node.runtime.clocks.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.clocks.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.loop.driver import Turn, current_driver
 from chronosdb.sched import Instant
 
 _CHECK_EVERY_S: Final = 0.5

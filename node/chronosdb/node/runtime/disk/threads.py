@@ -22,10 +22,10 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
-from chronosdb.node.runtime.async_fsync import AsyncFsync, OnEnded
-from chronosdb.node.runtime.driver import current_driver
-from chronosdb.node.runtime.loop_reads import ReadNeeded
-from chronosdb.node.runtime.poller import current_poller
+from chronosdb.node.runtime.disk.async_fsync import AsyncFsync, OnEnded
+from chronosdb.node.runtime.disk.loop_reads import ReadNeeded
+from chronosdb.node.runtime.loop.driver import current_driver
+from chronosdb.node.runtime.loop.poller import current_poller
 from chronosdb.wal.disk import File
 
 logger = logging.getLogger(__name__)

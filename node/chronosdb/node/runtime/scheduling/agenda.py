@@ -12,8 +12,8 @@ from heapq import heappop, heappush
 from math import ceil, inf
 from typing import Final, TypeAlias, final
 
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.clocks.clock import Clock
+from chronosdb.node.runtime.concurrency.signal import Signal
 
 #: A callback. Scheduling an equal callback again adds no second call, but a callback can be both
 #: ready and waiting for a time.

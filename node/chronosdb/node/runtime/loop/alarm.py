@@ -8,7 +8,7 @@ import struct
 from math import ceil, inf
 from typing import Final, final
 
-from chronosdb.node.runtime.poller import Poller
+from chronosdb.node.runtime.loop.poller import Poller
 
 _CLOCK_MONOTONIC: Final = 1
 _TIMES: Final = struct.Struct("4q")

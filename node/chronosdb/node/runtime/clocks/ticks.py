@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from chronosdb.node.runtime.driver import current_driver
-from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.concurrency.signal import Signal
+from chronosdb.node.runtime.loop.driver import current_driver
 
 
 def next_tick_s(interval_s: float) -> float:

@@ -1,0 +1,1 @@
+"""The node's time, and ways to wait for it."""

@@ -1,0 +1,1 @@
+"""Task primitives that trio lacks, or that cost less than trio's."""

@@ -1,0 +1,1 @@
+"""The driver, which serves sockets and timers between trio's passes."""

@@ -1,0 +1,1 @@
+"""The process's memory, CPUs and file descriptors."""

@@ -1,0 +1,1 @@
+"""Which work runs next: callbacks, new requests and heavy work."""
