@@ -53,6 +53,14 @@ _PUBLIC: Final = (
     "tests/testing",
 )
 
+#: The present and the former folder of the node's modules that have moved.
+_MOVED: Final = {"fired": "events", "processes": "workers", "runtime/*": "runtime"}
+_ALIAS: Final = """\
+import importlib, sys
+
+sys.modules[__name__] = importlib.import_module({module!r})
+"""
+
 _START_CURRENT_NODE: Final = """\
 import os, sys
 
@@ -88,6 +96,16 @@ def _replace_sources(tree: Path) -> None:
         package = Path(folder, "chronosdb")
         shutil.rmtree(tree / package)
         shutil.copytree(ROOT / package, tree / package)
+    _alias_moved_modules(tree / "node/chronosdb/node")
+
+
+def _alias_moved_modules(node: Path) -> None:
+    """Give the node's private modules their former names too, which the tests' helpers import."""
+    for pattern, former in _MOVED.items():
+        (node / former).mkdir(exist_ok=True)
+        for path in node.glob(f"{pattern}/[!_]*.py"):
+            module = ".".join(path.relative_to(node.parents[1]).with_suffix("").parts)
+            (node / former / path.name).write_text(_ALIAS.format(module=module))
 
 
 def _replace_node(tree: Path) -> None:
