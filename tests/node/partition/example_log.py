@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 
 from chronosdb.node.partition.stored import attempts, producer_records, records, relay_records
-from chronosdb.node.partition.stored.carry import Load, Run
+from chronosdb.node.partition.stored.carry import EventRun, Load
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.hiding import Hidden, hide
 from chronosdb.node.partition.stored.keep import Keep
@@ -87,7 +87,7 @@ def example_records() -> list[Draft]:
 
 
 def carried() -> Draft:
-    load = Load([Run(0, T_MS, batch(), np.frombuffer(batch().due, np.int64), 0, 2)])
+    load = Load([EventRun(0, T_MS, batch(), np.frombuffer(batch().due, np.int64), 0, 2)])
     return load.draft(load.due_ms, np.zeros(2, np.bool_), T_MS + 1000, 1)
 
 

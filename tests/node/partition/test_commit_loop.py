@@ -130,13 +130,13 @@ async def test_a_steady_load_never_waits_for_an_allocation(clock):
         assert partition.counters.disk.direct_writes == direct_writes
 
 
-async def test_a_sender_passes_a_backlog_of_chores(clock):
+async def test_a_sender_passes_a_backlog_of_background_work(clock):
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
         loop = CommitLoop(node.environment(), DiskCounters())
         order = []
-        loop.chores.soon(lambda: loop.senders.soon(lambda: order.append("sender")))
+        loop.background.soon(lambda: loop.senders.soon(lambda: order.append("sender")))
         for n in range(200):
-            loop.chores.soon(lambda n=n: order.append(n))
+            loop.background.soon(lambda n=n: order.append(n))
         nursery.start_soon(loop.run)
         await node.wait(1)
         assert order.index("sender") < 16

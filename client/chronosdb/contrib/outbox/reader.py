@@ -26,9 +26,9 @@ from chronosdb.contrib.outbox.runtime import now_s
 from chronosdb.contrib.outbox.table import Earlier, Row, Table
 
 #: The full topics, whose rows a search leaves out.
-Held: TypeAlias = frozenset[str]
+HeldTopics: TypeAlias = frozenset[str]
 
-_NONE_HELD: Final[Held] = frozenset()
+_NONE_HELD: Final[HeldTopics] = frozenset()
 #: A floor rises by at least this many ids, because that takes a few statements.
 _STRIDE: Final = 500
 _SURVEY_S: Final = 2.0
@@ -42,7 +42,7 @@ class _Choice(NamedTuple):
     """What a relay has learned while it chose the rows of a batch."""
 
     rows: int
-    held: Held
+    held: HeldTopics
     #: It holds only once the turn has committed, and has so deleted the batch before.
     floor: int
     #: The parked rows that may share a message id with the batch.
@@ -58,7 +58,7 @@ class Reader:
     def reset(self) -> None:
         """Forget everything about the table."""
         #: A floor holds for each search that leaves out at least the topics of its key.
-        self._floors: dict[Held, int] = {}
+        self._floors: dict[HeldTopics, int] = {}
         #: Has every parked row that a floor has passed.
         self._parked = ParkedIndex()
         #: Up to this id, only the `_writers` can still commit rows.
@@ -72,7 +72,7 @@ class Reader:
         self._choice: _Choice | None = None
         self._next_survey_s = self._next_sweep_s = now_s()
 
-    def has_work(self, table: Table, held: Held) -> bool:
+    def has_work(self, table: Table, held: HeldTopics) -> bool:
         """Return whether a row that is not held is waiting or stamped, and raise the floor to it."""
         self._survey(table)
         if self._batch and now_s() < self._next_sweep_s + _BUSY_S:
@@ -94,7 +94,7 @@ class Reader:
         """Return the age of the first row that is not parked, or 0."""
         return table.oldest_seconds(self._floor(_NONE_HELD))
 
-    def stamped(self, table: Table, held: Held) -> list[Row]:
+    def stamped(self, table: Table, held: HeldTopics) -> list[Row]:
         """Return the stamped batch. Call this first in each turn."""
         self._notice_retry(table)
         self._notice_commits(table)
@@ -106,7 +106,7 @@ class Reader:
             return table.stamped(self._floor(_NONE_HELD))
         return rows
 
-    def stamp(self, table: Table, name: str, limit: int, held: Held) -> None:
+    def stamp(self, table: Table, name: str, limit: int, held: HeldTopics) -> None:
         """Stamp the next batch, unless a floor must be lowered first. No other may be stamped."""
         self._batch = self._choice = None
         approve = partial(self._approve, table, held)
@@ -117,7 +117,7 @@ class Reader:
         if (choice := self._choice) and choice.floor > self._floor(choice.held):
             self._set_floor(choice.held, choice.floor)
 
-    def _approve(self, table: Table, held: Held, chosen: dict[int, str]) -> bool:
+    def _approve(self, table: Table, held: HeldTopics, chosen: dict[int, str]) -> bool:
         """Tell whether no other row must precede some, given as their message ids by id."""
         if self._notice_commits(table):
             return False
@@ -145,7 +145,7 @@ class Reader:
         self._choice = _Choice(len(ids), held, min(first - 1, self._surveyed_id), parked)
         return True
 
-    def parked_like(self, table: Table, rows: Sequence[Row], held: Held) -> list[Earlier]:
+    def parked_like(self, table: Table, rows: Sequence[Row], held: HeldTopics) -> list[Earlier]:
         """Return the parked rows that may precede a row of a batch and share its message id."""
         if self._choice and self._choice.rows == len(rows):
             # A row that was freed after the stamp can no longer go first, so it counts as parked.
@@ -153,17 +153,17 @@ class Reader:
         self._index_parked(table, held - {row.topic for row in rows}, rows[-1].id)
         return table.parked_among(self._parked.candidates(row.message_id for row in rows))
 
-    def _floor(self, held: Held) -> int:
+    def _floor(self, held: HeldTopics) -> int:
         return max((floor for key, floor in self._floors.items() if key <= held), default=0)
 
-    def _raise_floor(self, table: Table, held: Held, floor: int) -> None:
+    def _raise_floor(self, table: Table, held: HeldTopics, floor: int) -> None:
         self._index_parked(table, held, floor)
         first = table.first_waiting(self._floor(held), held)
         if first is not None and first <= floor:  # It may have been retried before it was indexed.
             return
         self._set_floor(held, floor)
 
-    def _set_floor(self, held: Held, floor: int) -> None:
+    def _set_floor(self, held: HeldTopics, floor: int) -> None:
         self._floors.pop(held, None)
         self._floors[held] = floor
         if len(self._floors) > _FLOORS_MAX:
@@ -175,7 +175,7 @@ class Reader:
         self._floors |= dict.fromkeys(above, row_id)
         return bool(above)
 
-    def _search(self, table: Table, held: Held) -> int | None:
+    def _search(self, table: Table, held: HeldTopics) -> int | None:
         """Return the id of the first row to send. If a sweep is due, ignore the floor."""
         if (began_s := now_s()) < self._next_sweep_s:
             return table.first_waiting(self._floor(held), held)
@@ -210,6 +210,6 @@ class Reader:
                 self._lower_floors(self._parked.lowest_id - 1)
                 self._parked = ParkedIndex()
 
-    def _index_parked(self, table: Table, held: Held, last_id: int) -> None:
+    def _index_parked(self, table: Table, held: HeldTopics, last_id: int) -> None:
         for row_id, message_id in table.parked_between(self._floor(held), last_id):
             self._parked.add(row_id, message_id)

@@ -29,7 +29,7 @@ from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.outbox.celery_tasks import CeleryTasks
 from chronosdb.contrib.outbox.creation import create_topic, without_header
 from chronosdb.contrib.outbox.ordering import action_of, order
-from chronosdb.contrib.outbox.reader import Held, Reader
+from chronosdb.contrib.outbox.reader import HeldTopics, Reader
 from chronosdb.contrib.outbox.table import UNTIL_STARTED, Row, Table
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.
@@ -74,7 +74,7 @@ class Relay:
         #: For each topic that was full: when to try it again, in epoch ms.
         self._held_until_ms: dict[str, int] = {}
         #: The topics that were held when the last batch was stamped.
-        self._last_held: Held = frozenset()
+        self._last_held: HeldTopics = frozenset()
         #: The topics that rows have asked the relay to create, and that are known to exist.
         self._created: set[str] = set()
         #: The topics of the last batch that was sent.
@@ -109,7 +109,7 @@ class Relay:
         self._last_held = held
         self.reader.stamp(table, f"outbox-{Seams().random_bytes(16).hex()}", limit, held)
 
-    def _held(self) -> Held:
+    def _held(self) -> HeldTopics:
         """Return the full topics whose rows must still wait."""
         now_ms = self._now_ms()
         # The upper bound ends a hold when the clock is set back.

@@ -381,7 +381,7 @@ class Follower:
             if committed - self._opened.state.applied_lsn > _APPLY_BYTES:
                 self._wake.set()
             else:
-                self._plan.loop.chores.soon(self._apply_now)
+                self._plan.loop.background.soon(self._apply_now)
 
     def _apply_now(self) -> None:
         """Apply cached committed records in this callback, and wake the task for any other work."""

@@ -91,7 +91,7 @@ class Progress:
     limited_keys: int = 0
 
 
-#: After a long turn that leaves work, a partition takes its turns among the chores for a while.
+#: After a long turn that leaves work, a partition takes its turns in the background for a while.
 _LONG_TURN_MS: Final = 2
 _GIVE_WAY_MS: Final = 200
 
@@ -123,11 +123,11 @@ class Dispatcher:
         self._state = state
         self._events = events
         self._agenda = agenda = loop.senders
-        self._chores = loop.chores
+        self._background = loop.background
         self._on_corruption = on_corruption
         self._prefetcher = Prefetcher(
             env.clock,
-            loop.chores,
+            loop.background,
             state.timers,
             events,
             is_wanted=self._has_caught_up_reader,
@@ -537,13 +537,13 @@ class Dispatcher:
                     self._nursery = None
         finally:
             self._agenda.cancel(self._turn)
-            self._chores.cancel(self._serve_woken)
+            self._background.cancel(self._serve_woken)
             self._prefetcher.close()
 
     def _turn(self) -> None:
         """Serve the woken groups. During a backlog, let all other partitions go first."""
         if self._gives_way_until_ms and self._env.clock.monotonic_ms() < self._gives_way_until_ms:
-            self._chores.soon(self._serve_woken)
+            self._background.soon(self._serve_woken)
         else:
             self._serve_woken()
 

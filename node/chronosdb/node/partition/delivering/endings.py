@@ -15,7 +15,7 @@ from chronosdb.node.partition.delivering.grace import Grace
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import PARENT, Member
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.reasons import Held, Reason
+from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
 from chronosdb.node.partition.delivering.repeats import started
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.stored.records import RetryRow
@@ -56,7 +56,7 @@ class _Group(Protocol):
 class Endings:
     """The ways in which one group's leases end. Each queues the events, and then calls `_conclude`.
 
-    A `Held` names leases of the member in the `Cause`, or without one, of the parent partition.
+    A `HeldLeases` names leases of the member in the `Cause`, or without one, of the parent partition.
     """
 
     __slots__ = ("_departing", "_group", "_host", "_queue")
@@ -88,7 +88,7 @@ class Endings:
         else:
             self._conclude(cause, leases.crash(member.id, now_ms, self._host.unit()))
 
-    def fail(self, cause: Cause, held: Held, outcome: Outcome = ignore) -> bool:
+    def fail(self, cause: Cause, held: HeldLeases, outcome: Outcome = ignore) -> bool:
         """Retry or dead-letter failed events, and return whether any was leased.
 
         If so, `outcome` is called once the failure is recorded.
@@ -107,7 +107,7 @@ class Endings:
         self._conclude(cause, failures, outcome)
         return bool(failures)
 
-    def abort(self, cause: Cause, held: Held) -> None:
+    def abort(self, cause: Cause, held: HeldLeases) -> None:
         """Requeue events that may have crashed their consumer, by the rules for suspects."""
         now_ms = self._host.clock.now_ms()
         failures = []
@@ -115,7 +115,7 @@ class Endings:
             failures += self._group.leases.abort(*lease, now_ms=now_ms, unit=self._host.unit())
         self._conclude(cause, failures)
 
-    def requeue(self, cause: Cause, held: Held, *, has_started: bool | None) -> None:
+    def requeue(self, cause: Cause, held: HeldLeases, *, has_started: bool | None) -> None:
         """Requeue events without a failure. With None, their leases say which have started."""
         due_ms = self._host.clock.now_ms() + (held.delay_ms or 0)
         for lease in _leases(cause, held):
@@ -222,7 +222,7 @@ class Endings:
         host.wake()
 
 
-def _leases(cause: Cause, held: Held) -> Iterable[tuple[int, int, int, int]]:
+def _leases(cause: Cause, held: HeldLeases) -> Iterable[tuple[int, int, int, int]]:
     """Return the start, stop, member and attempt of each lease in `held`."""
     holder = cause.member.id if cause.member else PARENT
     return ((start, stop, holder, held.attempt) for start, stop in held.runs)

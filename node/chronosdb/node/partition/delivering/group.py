@@ -26,7 +26,7 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import PARENT, Member, Need, ReturnRequests
 from chronosdb.node.partition.delivering.modes import Rules
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.reasons import Held, Reason
+from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
@@ -389,15 +389,15 @@ class Group:
         interrupted = Cause(reported_as, member=member)
         if cause == "crashed":
             self.endings.abort(
-                Cause(Reason.CRASHED, CRASH_TEXT, member=member), Held(runs, attempt)
+                Cause(Reason.CRASHED, CRASH_TEXT, member=member), HeldLeases(runs, attempt)
             )
         elif cause == "interrupted":
-            self.endings.requeue(interrupted, Held(runs, attempt), has_started=True)
+            self.endings.requeue(interrupted, HeldLeases(runs, attempt), has_started=True)
         else:
             if member.has_windows and not self.rules.is_ordered:
                 put_off = isolation.put_off(self.queue, runs, attempt)
                 self.endings.requeue(interrupted, put_off, has_started=None)
-            self.endings.requeue(interrupted, Held(runs, attempt), has_started=None)
+            self.endings.requeue(interrupted, HeldLeases(runs, attempt), has_started=None)
         returned = held - self.queue.in_flight(member.id)
         if cause == "unstarted" and self.gate is not None:
             self.gate.refund(returned)
@@ -411,7 +411,7 @@ class Group:
         """Requeue events that are known not to have started, keeping their attempt number."""
         held = self.queue.in_flight(member.id)
         cause = Cause(Reason.UNSTARTED, member=member)
-        self.endings.requeue(cause, Held(runs, attempt), has_started=False)
+        self.endings.requeue(cause, HeldLeases(runs, attempt), has_started=False)
         if self.gate is not None:
             self.gate.refund(held - self.queue.in_flight(member.id))
         self.host.wake()
@@ -618,7 +618,7 @@ class Group:
                 return
         # A later correction would mistake a long delay from now for one from before the step.
         self.host.correct_retries(now.wall_ms)
-        held = Held([(position, position + 1)], attempt, delay_ms, final)
+        held = HeldLeases([(position, position + 1)], attempt, delay_ms, final)
         if self.endings.fail(cause, held, outcome):
             return
         if self._was_erased(held.runs):

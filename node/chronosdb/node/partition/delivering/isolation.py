@@ -15,7 +15,7 @@ from typing import Final
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
-from chronosdb.node.partition.delivering.reasons import Held
+from chronosdb.node.partition.delivering.reasons import HeldLeases
 from chronosdb.sched import Grant, GroupQueue, Run, Stage, Suspicion
 
 #: When an isolated event is offered again: if it has no worker, and if a better one is waiting.
@@ -65,11 +65,11 @@ def place(
     return [Grant(start, start + 1, attempt)]
 
 
-def put_off(queue: GroupQueue, runs: Sequence[Run], attempt: int) -> Held:
+def put_off(queue: GroupQueue, runs: Sequence[Run], attempt: int) -> HeldLeases:
     """Pick the isolated events that a busy worker hands back. They wait, so that it gets others."""
     parts = (part for run in runs for part in queue.suspects.split(*run))
     isolated = [(start, stop) for start, stop, level in parts if level is Suspicion.ISOLATED]
-    return Held(isolated, attempt, _RETRY_MS)
+    return HeldLeases(isolated, attempt, _RETRY_MS)
 
 
 def alone_ms(queue: GroupQueue, positions: Sequence[int]) -> int:

@@ -13,7 +13,7 @@ from typing import Final
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import PARENT
-from chronosdb.node.partition.delivering.reasons import Held
+from chronosdb.node.partition.delivering.reasons import HeldLeases
 from chronosdb.node.partition.stored.records import LoanChange, LoanEnd, Run
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome
@@ -43,7 +43,7 @@ def fail(group: Group, end: LoanEnd, cause: Cause) -> None:
     """Retry or dead-letter events that have failed. The record of that also ends their loans."""
     cause = cause._replace(counts=end.how != "postponed")
     for start, stop, attempt in _at_attempt(group, end):
-        held = Held([(start, stop)], attempt, end.delay_ms, end.how == "rejected")
+        held = HeldLeases([(start, stop)], attempt, end.delay_ms, end.how == "rejected")
         group.endings.fail(cause, held)
 
 
@@ -65,7 +65,7 @@ def requeue(group: Group, ends: list[tuple[LoanEnd, Cause]], outcome: Outcome) -
 def _requeue(group: Group, ends: Iterable[tuple[LoanEnd, Cause]]) -> None:
     for end, cause in ends:
         for start, stop, attempt in _at_attempt(group, end):
-            held = Held([(start, stop)], attempt)
+            held = HeldLeases([(start, stop)], attempt)
             if end.how == "crashed":  # It is no failure: no event is suspected when a group opens.
                 group.endings.abort(cause, held)
             else:

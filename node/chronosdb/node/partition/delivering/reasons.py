@@ -35,7 +35,7 @@ class Reason(StrEnum):
 REPEATING: Final = tuple(one for one in Reason if one is not Reason.UNSTARTED)
 
 
-class Held(NamedTuple):
+class HeldLeases(NamedTuple):
     """Some leases of one attempt."""
 
     runs: Sequence[Run]

@@ -41,7 +41,7 @@ _CANCELLED = 2
 Bools = NDArray[np.bool_]
 
 
-class Run(NamedTuple):
+class EventRun(NamedTuple):
     """A range of one batch's events that have consecutive offsets and the same publish time."""
 
     #: Offset of event `first`.
@@ -79,25 +79,25 @@ class Run(NamedTuple):
         fits = bisect_right(range(first, self.stop + 1), full, key=size_up_to) - 1
         return max(0, min(fits, events))
 
-    def split(self, count: int) -> tuple[Run, Run]:
+    def split(self, count: int) -> tuple[EventRun, EventRun]:
         """Split this range of events in two, after the first `count` events."""
         middle = self.first + count
         rest = self._replace(offset=self.offset + count, first=middle)
         return self._replace(stop=middle), rest
 
-    def detached(self) -> Run:
+    def detached(self) -> EventRun:
         """Copy the events into their own batch, so that the original batch can be freed."""
         builder = BatchBuilder()
         builder.add(self.batch, self.first, self.stop)
         due_ms = self.due_ms[self.first : self.stop].copy()
         batch = EventBatch(builder.build())
-        return Run(self.offset, self.published_ms, batch, due_ms, 0, self.size)
+        return EventRun(self.offset, self.published_ms, batch, due_ms, 0, self.size)
 
 
 class Load:
     """A set of events to copy to the end of the log, so that their old segment can be deleted."""
 
-    def __init__(self, runs: Sequence[Run]) -> None:
+    def __init__(self, runs: Sequence[EventRun]) -> None:
         """Encode the given ranges of events, whose offsets must not overlap."""
         ordered = sorted(runs, key=lambda run: run.offset)
         builder = BatchBuilder()
@@ -184,11 +184,11 @@ class Carry:
         """The number of events."""
         return len(self.due_ms)
 
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[EventRun]:
         """Return the record's events as ranges of consecutive offsets, in ascending order."""
         return [self._run(i) for i in range(len(self.starts))]
 
-    def run_with(self, offset: int) -> Run:
+    def run_with(self, offset: int) -> EventRun:
         """Return the range of consecutive events that includes `offset`, or raise OutOfRange."""
         i = int(np.searchsorted(self.starts, offset, side="right")) - 1
         if i < 0 or offset >= self.starts[i] + self._counts[i]:
@@ -197,12 +197,12 @@ class Carry:
             )
         return self._run(i)
 
-    def _run(self, i: int) -> Run:
+    def _run(self, i: int) -> EventRun:
         stop = int(self._ends[i])
         first = stop - int(self._counts[i])
         start = int(self.starts[i])
         published_ms = int(self._published_ms[i])
-        return Run(start, published_ms, self.batch, self.due_ms, first, stop)
+        return EventRun(start, published_ms, self.batch, self.due_ms, first, stop)
 
 
 def _spread(starts: Int64s, counts: NDArray[np.int64]) -> Int64s:

@@ -17,7 +17,14 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.carry import BYTES_MAX, EVENTS_MAX, Bools, Carry, Load, Run
+from chronosdb.node.partition.stored.carry import (
+    BYTES_MAX,
+    EVENTS_MAX,
+    Bools,
+    Carry,
+    EventRun,
+    Load,
+)
 from chronosdb.node.partition.stored.carry_index import DeletedCarry
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.records import Kind
@@ -190,12 +197,12 @@ class Prefix:
                 nbytes = 0
                 yield None
 
-    def _kept(self, record: Record, done: PendingSet) -> Iterator[Run]:
+    def _kept(self, record: Record, done: PendingSet) -> Iterator[EventRun]:
         """Yield the ranges of a record's events that must be rewritten before it is deleted."""
         if record.kind == Kind.PUBLISH:
             batch = records.read_batch(record)
             due_ms = np.frombuffer(batch.due, np.int64)
-            runs = [Run(record.offset, record.ts_ms, batch, due_ms, 0, batch.count)]
+            runs = [EventRun(record.offset, record.ts_ms, batch, due_ms, 0, batch.count)]
         elif record.kind == Kind.CARRY:
             carry = Carry(record)
             runs = carry.runs() if _outside(done, carry.offsets).any() else []
@@ -225,11 +232,11 @@ class _LoadBuilder:
 
     def __init__(self, nbytes: int) -> None:
         self._limit = nbytes
-        self._runs: list[Run] = []
+        self._runs: list[EventRun] = []
         self._events = EVENTS_MAX
         self._nbytes = nbytes
 
-    def add(self, run: Run) -> Iterator[Load]:
+    def add(self, run: EventRun) -> Iterator[Load]:
         """Add events to the current batch, and yield each batch that fills a log record."""
         while run.size:
             fits = run.fitting(self._events, self._nbytes)

@@ -21,7 +21,7 @@ from chronosdb.wire.messages import LogName
 _Span = tuple[int, int]
 
 
-class Held(Struct):
+class OpenTransaction(Struct):
     """The entries of an open transaction."""
 
     spans: list[_Span] = []
@@ -60,7 +60,7 @@ class Producers(View):
         self.states: dict[bytes, Producer] = {}
         #: The keys whose status is OPEN.
         self.open: dict[bytes, Producer] = {}
-        self.held: dict[bytes, Held] = {}
+        self.held: dict[bytes, OpenTransaction] = {}
         #: The memory of all held entries.
         self.nbytes = 0
         self._released: list[Released] = []
@@ -133,7 +133,7 @@ class Producers(View):
     def _hold(self, record: Record, start_lsn: int) -> None:
         """Add the entries of a HOLD record to their open transaction."""
         key, entries = producer_records.read_hold(record)
-        held = self.held.setdefault(key, Held())
+        held = self.held.setdefault(key, OpenTransaction())
         nbytes = sum(map(size_in_memory, entries))
         held.spans.append((start_lsn, record.next_lsn))
         held.entries += entries
@@ -141,7 +141,7 @@ class Producers(View):
         held.nbytes += nbytes
         self.nbytes += nbytes
 
-    def _release(self, key: bytes, held: Held, record: Record) -> None:
+    def _release(self, key: bytes, held: OpenTransaction, record: Record) -> None:
         """Move the entries of a transaction to the outbox, because `record` commits it."""
         entries = enumerate(held.entries)
         numbered = [(Serial(record.ts_ms, record.next_lsn, i), entry) for i, entry in entries]

@@ -44,7 +44,7 @@ class Page(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: Mark
 
 
-Run: TypeAlias = list[Page]
+SortedRun: TypeAlias = list[Page]
 _first: Final = attrgetter("first")
 _last: Final = attrgetter("last")
 
@@ -52,10 +52,10 @@ _last: Final = attrgetter("last")
 class Merge(msgspec.Struct, array_like=True):
     """A merge in progress. `output` has the valid timers that its inputs had before `reached`."""
 
-    inputs: list[Run]
+    inputs: list[SortedRun]
     #: Whether it was begun in order to remove outdated timers.
     is_pruning: bool = False
-    output: Run = []
+    output: SortedRun = []
     reached: Mark = BEGINNING
 
 
@@ -63,7 +63,7 @@ class Catalog(msgspec.Struct, array_like=True):
     """A partition's stored timers. A checkpoint changes a copy, in a worker thread."""
 
     #: The runs that are not being merged.
-    runs: list[Run] = []
+    runs: list[SortedRun] = []
     merges: list[Merge] = []
     #: Pages that no run has any more. They stay stored while readers use an earlier catalog.
     obsolete: list[int] = []
@@ -81,7 +81,7 @@ class Catalog(msgspec.Struct, array_like=True):
         runs = list(map(list, self.runs))
         return Catalog(runs, merges, list(self.obsolete), self.last_number, self.converted)
 
-    def readable(self) -> list[Run]:
+    def readable(self) -> list[SortedRun]:
         """Return the runs that readers must search."""
         return [*self.runs, *(run for one in self.merges for run in (one.output, *one.inputs))]
 
@@ -122,7 +122,7 @@ class Catalog(msgspec.Struct, array_like=True):
 
     def _plan(self) -> None:
         """Forget empty runs, and begin the merges that are due."""
-        tiers: defaultdict[int, list[Run]] = defaultdict(list)
+        tiers: defaultdict[int, list[SortedRun]] = defaultdict(list)
         for run in filter(None, self.runs):
             full_pages = sum(page.size for page in run) // PAGE_TIMERS
             tier = (full_pages.bit_length() - 1) // _TIER_BITS
@@ -144,7 +144,7 @@ class Catalog(msgspec.Struct, array_like=True):
         if (due := joined(merged)).size:
             yield from self._append(merge.output, due)
 
-    def _append(self, run: Run, due: Due) -> Iterator[tuple[bytes, bytes]]:
+    def _append(self, run: SortedRun, due: Due) -> Iterator[tuple[bytes, bytes]]:
         """Add pages with ordered timers to the end of a run, and yield their rows."""
         edges = [*range(0, due.size, PAGE_TIMERS), due.size]
         for start, row in zip(edges, timer_row.packed_each(due, np.array(edges)), strict=False):
@@ -152,7 +152,7 @@ class Catalog(msgspec.Struct, array_like=True):
             run.append(_describe(self.last_number, due.where(slice(start, start + PAGE_TIMERS))))
             yield _key(self.last_number), row
 
-    def _retire(self, runs: Iterable[Run], stop: Mark) -> None:
+    def _retire(self, runs: Iterable[SortedRun], stop: Mark) -> None:
         """Make the pages obsolete that hold only timers before `stop`."""
         for run in runs:
             count = bisect_left(run, stop, key=_last)
@@ -161,7 +161,7 @@ class Catalog(msgspec.Struct, array_like=True):
 
 
 def read(
-    store: KeyValue, runs: Sequence[Run], start: Mark, stop: Mark, wanted: float
+    store: KeyValue, runs: Sequence[SortedRun], start: Mark, stop: Mark, wanted: float
 ) -> tuple[list[Due], Mark]:
     """Read at least the first `wanted` timers of [start, stop). Does blocking I/O.
 
@@ -180,7 +180,7 @@ def read(
     return [due.between(start, stop) for due in map(_decoded, pages, rows)], stop
 
 
-def _overlapping(run: Run, start: Mark, stop: Mark) -> Run:
+def _overlapping(run: SortedRun, start: Mark, stop: Mark) -> SortedRun:
     return run[bisect_left(run, start, key=_last) : bisect_left(run, stop, key=_first)]
 
 

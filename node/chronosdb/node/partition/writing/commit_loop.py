@@ -59,9 +59,9 @@ class CommitLoop:
         #: Work that never waits for the disk, such as deliveries and requests to followers.
         self.senders = Agenda(env.clock, self._wake)
         #: Work that no client waits for, and that many partitions have at the same moment.
-        self.chores = Agenda(env.clock, self._wake, of_chores=True)
+        self.background = Agenda(env.clock, self._wake, is_background=True)
         #: Whether they were passed over in their last turn. That never happens twice in a row.
-        self._have_chores_waited = False
+        self._has_background_waited = False
         self.closing = Closing()
         #: Records the firings and deliveries that waited too long for their turns and commits.
         self.lateness = Lateness()
@@ -183,7 +183,7 @@ class CommitLoop:
         """Run one turn of each agenda that has work, and return the wall time of the next work.
 
         The senders go first. The writers then stage records, and a commit begins unless one is
-        running. The chores go last. The senders get further turns in between, so that no response
+        running. Background work goes last. The senders get further turns in between, so that no response
         or delivery waits for the next step.
         """
         writers = self.writers
@@ -197,16 +197,16 @@ class CommitLoop:
                 self._begin_commit()
                 if self._writer.has_ended:
                     self._send(now_ms)
-        if self.chores.due_ms <= now_ms:
-            self._run_chores(now_ms)
-        return min(inf if self._jobs else writers.due_ms, senders.due_ms, self.chores.due_ms)
+        if self.background.due_ms <= now_ms:
+            self._run_background(now_ms)
+        return min(inf if self._jobs else writers.due_ms, senders.due_ms, self.background.due_ms)
 
-    def _run_chores(self, began_ms: int) -> None:
-        """Give the chores a turn. After a long commit, what has come due meanwhile goes first."""
+    def _run_background(self, began_ms: int) -> None:
+        """Give background work a turn. After a long commit, what has come due meanwhile goes first."""
         is_late = self._clock.now_ms() - began_ms > _LONG_TURN_MS
-        self._have_chores_waited = is_late and not self._have_chores_waited
-        if not self._have_chores_waited:
-            self.chores.run_turn(began_ms)
+        self._has_background_waited = is_late and not self._has_background_waited
+        if not self._has_background_waited:
+            self.background.run_turn(began_ms)
 
     def _send(self, now_ms: int) -> None:
         """End any commit whose fsync has returned, run the senders, and prepare the journal."""

@@ -275,13 +275,13 @@ class Committer:
                 self._loop.writers.soon(self._turn)
         else:
             self._queue.linger(proposal, self._env.clock.now_ms(), _LINGER_MS)
-            self._loop.chores.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
+            self._loop.background.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
         self._answers.owed.add(id(proposal))
 
     def hurry(self) -> None:
         """Queue the proposals that nobody awaits now, without waiting for a shared commit."""
         if self._queue.end_linger():
-            self._loop.chores.cancel(self.hurry)
+            self._loop.background.cancel(self.hurry)
             if self._cycle.phase is IDLE:
                 self._loop.writers.soon(self._turn)
 
@@ -479,7 +479,7 @@ class Committer:
     def _begin_group(self, now_ms: int) -> None:
         """Take the next write group's proposals from the queue. There may be only timers."""
         if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
-            self._loop.chores.cancel(self.hurry)
+            self._loop.background.cancel(self.hurry)
         proposals = self._queue.take() if self._queue.waiting else []
         self._cycle.begin(DECIDING, proposals, now_ms)
         if proposals and self._checkpointer.is_lagging:
@@ -510,7 +510,7 @@ class Committer:
 
     def _refuse_unanswered(self, error: ChronosError) -> None:
         """Refuse every open proposal: in the write group, waiting for all replicas, or queued."""
-        self._loop.chores.cancel(self.hurry)
+        self._loop.background.cancel(self.hurry)
         self._queue.end_linger()
         deferred = [proposal for _, proposal in self._deferred]
         self._deferred.clear()

@@ -24,10 +24,10 @@ _NOW: Final = -inf
 #: A turn ends after this many callbacks or this long, so that other work can run.
 _TURN_CALLS: Final = 256
 _TURN_S: Final = 0.004
-#: A turn of chores runs `_CHORE_CALLS` callbacks plus 1/`_CHORE_SHARE` of the backlog. Turns thus
-#: grow with the backlog, so that it cannot pile up without limit.
-_CHORE_CALLS: Final = 8
-_CHORE_SHARE: Final = 32
+#: A background turn runs `_BACKGROUND_CALLS` callbacks plus 1/`_BACKGROUND_SHARE` of the backlog.
+#: Turns thus grow with the backlog, so that it cannot pile up without limit.
+_BACKGROUND_CALLS: Final = 8
+_BACKGROUND_SHARE: Final = 32
 
 
 @final
@@ -39,9 +39,9 @@ class Agenda:
     sleeps.
     """
 
-    def __init__(self, clock: Clock, wake: Signal, *, of_chores: bool = False) -> None:
-        """With `of_chores`, turns are short, so that a backlog does not delay more urgent work."""
-        self._of_chores = of_chores
+    def __init__(self, clock: Clock, wake: Signal, *, is_background: bool = False) -> None:
+        """Background turns are short, so that a backlog does not delay more urgent work."""
+        self._is_background = is_background
         self._clock = clock
         self._wake = wake
         #: The callbacks that are ready, as an ordered set.
@@ -110,7 +110,11 @@ class Agenda:
                 del self._times[work]
                 ready[work] = None
         self._turn_ends_s = now_s() + _TURN_S
-        left = _CHORE_CALLS + len(ready) // _CHORE_SHARE if self._of_chores else _TURN_CALLS
+        left = (
+            _BACKGROUND_CALLS + len(ready) // _BACKGROUND_SHARE
+            if self._is_background
+            else _TURN_CALLS
+        )
         while ready:
             work = next(iter(ready))
             del ready[work]
