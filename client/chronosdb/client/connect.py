@@ -14,7 +14,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import Connection
-from chronosdb.client.network.dialer import ACCEPTED, Dialer
+from chronosdb.client.network.dialer import Dialer
 from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.pool import ConnectionPool
 from chronosdb.client.network.retry import Retry
@@ -115,6 +115,5 @@ async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:
     with anyio.move_on_after(retry.timeout_s):
         return await dialer.dial(retry.timeout_s, is_only_try=True)
     raise Timeout(
-        f"no connection within {retry.timeout_s:g} s; check that the node is reachable, and that its name resolves",
-        details={ACCEPTED: False},
+        f"no connection within {retry.timeout_s:g} s; check that the node is reachable, and that its name resolves"
     )

@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from chronosdb.client import AuthError, ChronosError, Overloaded, StartupRetry, connect
+from chronosdb.client import AuthError, Overloaded, Timeout
 from chronosdb.wire import messages as m
-from tests.client.fake_node import fails_with, node_and_client, running_node, stays_silent
+from tests.client.fake_node import fails_with, node_and_client, stays_silent
 from tests.client.worker.support import worker_of
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -16,11 +16,15 @@ async def handle(_event):
     pass
 
 
-@pytest.mark.parametrize("answers", [[BUSY] * 30, [stays_silent] * 3], ids=["refused", "late"])
-async def test_it_joins_after_the_clients_timeout(answers, caplog):
+@pytest.mark.parametrize(
+    ("answers", "busy_wait"),
+    [([BUSY] * 30, None), ([stays_silent] * 3, "1m")],
+    ids=["busy", "late"],
+)
+async def test_it_joins_after_the_clients_timeout(answers, busy_wait, caplog):
     async with node_and_client("t") as (node, db):
         node.script(m.Subscribe, *answers)
-        async with worker_of(handle).running(db):
+        async with worker_of(handle).running(db, busy_wait=busy_wait):
             assert len(node.members) == 1
     assert "waiting to start" in caplog.text
 
@@ -52,13 +56,9 @@ async def test_a_stop_ends_the_wait():
             await worker.run(db, signals=False)
 
 
-@pytest.mark.parametrize("port", ["accepts", "refuses", "drops"])
-async def test_only_a_port_that_accepts_counts_as_busy(port):
-    async with running_node() as node:
-        node.down = port == "refuses"
-        node.script(m.Hello, *[stays_silent] * 5)
-        dial = (lambda *_: trio.sleep_forever()) if port == "drops" else node.dial  # noqa: ASYNC105
-        with pytest.raises(ChronosError) as raised:
-            async with connect("node", stream_factory=dial):
-                pass
-    assert StartupRetry(trio.current_time).should_retry(raised.value) == (port == "accepts")
+async def test_a_silent_node_fails_the_start_after_the_clients_timeout():
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[stays_silent] * 100)
+        with pytest.raises(Timeout):
+            await worker_of(handle).run(db, signals=False)
+        assert trio.current_time() == pytest.approx(10, abs=3)

@@ -33,8 +33,6 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 DIAL_S: Final = 5.0
 #: After waiting this long for a lookup, the other addresses get their turn.
 _LOOKUP_TURN_S: Final = 1.0
-#: The detail of a timeout in connecting that says whether the port has accepted the connection.
-ACCEPTED: Final = "accepted"
 #: Replaces `DENIED_KEEP_S` if a token is sent without TLS, because a stranger could read it.
 _EXPOSED_KEEP_S: Final = 60.0
 #: The smallest acceptable frame limit: every request without payloads must fit.
@@ -144,20 +142,14 @@ class Dialer:
 
         A connection must complete the protocol handshake, because a hung node still accepts TCP.
         """
-        accepted = anyio.Event()
-        attempts = [partial(self._dial_host, address, host, tries, accepted) for host in hosts]
+        attempts = [partial(self._dial_host, address, host, tries) for host in hosts]
         with anyio.move_on_after(within_s):
             connection = await new_race(_most_informative).staggered(attempts)
             connection.dialled = address
             return connection
-        raise ConnectionLost(
-            f"{address} did not answer within {within_s:.3g} s",
-            details={ACCEPTED: accepted.is_set()},
-        )
+        raise ConnectionLost(f"{address} did not answer within {within_s:.3g} s")
 
-    async def _dial_host(
-        self, address: Address, host: str, tries: ExtraTries | None, accepted: anyio.Event
-    ) -> Connection:
+    async def _dial_host(self, address: Address, host: str, tries: ExtraTries | None) -> Connection:
         """Connect to one IP address. A refused port or a node's rejection ends the tries."""
         race = new_race(_most_informative)
 
@@ -166,7 +158,6 @@ class Dialer:
             try:
                 with stream_errors(f"connecting to {address}"):
                     stream = await self.open_stream(host, address.port)
-                    accepted.set()
                     return await self._handshake(stream, address)
             except ChronosError as error:
                 if tries is not None and (stream is None or type(error) is not ConnectionLost):

@@ -106,9 +106,7 @@ class WorkerProcess:
                     signals=False,
                     max_events=self._options.max_events,
                     on_call=self.on_call,
-                    busy_wait=0
-                    if self._options.wait_s
-                    else None,  # With --wait, `run` tries again.
+                    busy_wait=0,  # `run` tries again, and reports that once.
                 )
         except ChronosError:
             raise
