@@ -25,6 +25,7 @@ from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.isolation import IsolationLock
+from chronosdb.client.consuming.losses import log_tag
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.reporting import Reporting
 from chronosdb.client.consuming.reports import Reports
@@ -1086,6 +1087,7 @@ class Client:
         failure = None
         try:
             await membership.joined()
+            log_tag(options)
             yield subscription
         except BaseException as error:
             failure = error

@@ -48,6 +48,14 @@ async def test_the_caller_can_shorten_the_wait(busy_wait, seconds):
         assert trio.current_time() == pytest.approx(seconds, abs=3)
 
 
+async def test_only_the_join_that_succeeds_is_logged(caplog):
+    caplog.set_level("INFO")
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[BUSY] * 30)
+        async with worker_of(handle).running(db):
+            assert caplog.text.count("joining group") == 1
+
+
 async def test_a_stop_ends_the_wait():
     worker = worker_of(handle)
     async with node_and_client("t") as (node, db):

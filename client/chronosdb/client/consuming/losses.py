@@ -26,6 +26,13 @@ from chronosdb.wire.text import LISTED_MAX, listed, text_id
 _GATHER_S: Final = 1.0
 
 
+def log_tag(options: SubscriptionOptions) -> None:
+    """Log the tag by which a new leader would miss a worker that a node has accepted."""
+    if options.slots:
+        tag = tag_of(entry_of(options.member))
+        log.info("joining group %s of topic %s with the tag %s", options.group, options.topic, tag)
+
+
 class Losses:
     """The jobs of one subscription that the next log lines will name."""
 
@@ -56,12 +63,7 @@ class Losses:
             self.add("lease_lost", chunk, indices)
 
     async def run(self, options: SubscriptionOptions) -> None:
-        """Log the tag by which a new leader would miss a worker, and then its jobs until cancelled."""
-        if options.slots:
-            tag = tag_of(entry_of(options.member))
-            log.info(
-                "joining group %s of topic %s with the tag %s", options.group, options.topic, tag
-            )
+        """Log the noted jobs until cancelled."""
         while True:
             if not self._counts:
                 await self._added.wait()
