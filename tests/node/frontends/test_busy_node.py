@@ -15,9 +15,10 @@ from chronosdb.node.frontends.http import pacing
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.runtime.network.streams import TcpListener, TcpStream
-from chronosdb.node.runtime.scheduling.admission import Admission, Waiter
+from chronosdb.node.runtime.scheduling.admission import QUEUED_MAX, Admission, Waiter
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded, Timeout
+from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.busy import fill, make_busy
 from tests.support.http_transport import call, connected, request
@@ -124,6 +125,19 @@ async def test_a_refused_http_publish_leaves_its_connection_usable(clock, cut):
         assert node.node.requests.metric().samples == [(route, 1)]
         await trio.sleep(4)
         assert (await call(stream, "events", payload="")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("framing", "count"),
+    [(b"Transfer-Encoding: chunked", 4096), (b"Content-Length: 50000", 128 * 2**20 // 50_000)],
+)
+async def test_the_gate_holds_as_large_a_burst_as_a_node_serves_at_once(clock, framing, count):
+    async with topic_broker(clock) as (node, _), connected(node.node.http) as stream:
+        make_busy(node.node.admission, 3)
+        await stream.send_all(cases.post(framing, body=b"", target=b"/api/v1/topics/t/events"))
+        await wait_all_tasks_blocked()
+        [cost] = node.node.admission.sources.values()
+        assert cost * count <= QUEUED_MAX
 
 
 async def test_a_queued_http_publish_is_refused_before_the_one_behind_it_is_served(clock):

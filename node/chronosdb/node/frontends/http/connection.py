@@ -200,6 +200,10 @@ class _Exchange(Exchange):
             await self._write_in_steps(self._head(100, {}))
 
     @override
+    def unread_bytes(self) -> int:
+        return len(self._connection.input.data)
+
+    @override
     def receive_now(self) -> bytes:
         source = self._connection.input
         try:

@@ -94,6 +94,10 @@ class Exchange(ABC):
         self.is_abandoned = True
         self.scope.cancel()
 
+    def unread_bytes(self) -> int:
+        """Return how much input waits behind the head, as far as that is known."""
+        return 0
+
     def receive_now(self) -> bytes:
         """Return the part of the body that is at hand, which may be empty; see `receive`."""
         return b""

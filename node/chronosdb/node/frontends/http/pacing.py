@@ -45,6 +45,8 @@ COST: Final = 6
 _CONNECTION_COST: Final = 3
 #: A connection reads about this much of a body while its request waits.
 _BUFFERED_BYTES: Final = 256 * 1024
+#: A chunked body counts as at least this large. A gate then holds as many as a node serves at once.
+_CHUNKED_BYTES: Final = 32 * 1024
 _PEEK_BYTES: Final = 16 * 1024
 
 
@@ -78,7 +80,8 @@ class Pacing:
         gate = self.requests
         host = exchange.remote.address
         topic, publishes = found.groups() if (found := _TOPIC.match(exchange.path)) else ("", "")
-        size = _BUFFERED_BYTES if b"transfer-encoding" in exchange.headers else 0
+        is_chunked = b"transfer-encoding" in exchange.headers
+        size = max(_CHUNKED_BYTES, exchange.unread_bytes()) if is_chunked else 0
         cost = _cost(size or int(exchange.headers.get(b"content-length", 0)))
         gate.note_source(host, topic, cost)
         # A host's publishes have a lane of their own, so that its workers' pulls get their share.
@@ -171,7 +174,7 @@ def _publish_of(lines: bytes) -> Publish | None:
 
 def _cost(body_bytes: int) -> int:
     # JSON costs more than a native batch.
-    return COST + 4 * min(body_bytes, _BUFFERED_BYTES) // UNIT_BYTES
+    return max(COST, 4 * min(body_bytes, _BUFFERED_BYTES) // UNIT_BYTES)
 
 
 def _route(last_segment: str) -> str:
