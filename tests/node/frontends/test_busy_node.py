@@ -15,7 +15,7 @@ from chronosdb.node.frontends.http import pacing
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from chronosdb.node.runtime.network.addresses import split_address
 from chronosdb.node.runtime.network.streams import TcpListener, TcpStream
-from chronosdb.node.runtime.scheduling.admission import QUEUED_MAX, Admission, Waiter
+from chronosdb.node.runtime.scheduling.admission import FORWARDED, QUEUED_MAX, Admission, Waiter
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Overloaded, Timeout
 from tests.process.http_protocol import cases
@@ -290,7 +290,7 @@ async def forwarding_flood(answer_s):
             await waiter.wait()
         admitted.add(task := trio.lowlevel.current_task())
         with suppress(Timeout):
-            await router.request("peer", None, m.Published, CLIENT)
+            await router.request("peer", SimpleNamespace(topic="t"), m.Published, CLIENT)
         admitted.remove(task)
 
     async with trio.open_nursery() as nursery:
@@ -308,6 +308,23 @@ async def test_requests_for_a_slow_peer_wait_at_the_gate():
     async with forwarding_flood(answer_s=0.5) as (gate, admitted):
         assert len(admitted) < 400
         assert gate.waiting > 700
+        assert gate.topics == {"t"}
+
+
+@pytest.mark.parametrize(
+    ("slow", "route", "waits"),
+    [("t", "events", True), ("t", "groups/g/pull", False), ("other", "events", False)],
+)
+@pytest.mark.parametrize("headers", [[], [b"Connection: close"]])
+async def test_a_slow_peer_holds_up_only_its_topics(clock, slow, route, waits, headers):
+    fields = {"payload": ""} if route == "events" else {"wait": 0}
+    async with topic_broker(clock) as (node, _), connected(node.node.http) as stream:
+        gate = node.node.admission.gate(FORWARDED)
+        gate.topics.add(slow)
+        gate.hold(3)
+        began_s = trio.current_time()
+        assert (await call(stream, route, *headers, **fields)).status == 200
+        assert (trio.current_time() - began_s > 2) == waits
 
 
 @pytest.mark.long

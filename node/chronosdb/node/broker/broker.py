@@ -43,6 +43,7 @@ from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.node.runtime.concurrency.locks import KeyedLock
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
+from chronosdb.node.runtime.scheduling.admission import FORWARDED
 from chronosdb.raft import (
     CreateTopic,
     DeleteGroup,
@@ -92,7 +93,7 @@ class Broker:
         self._nursery: trio.Nursery | None = None
         #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
-        self.router = Router(self, metadata, fanout, opener.admission.gate("http"))
+        self.router = Router(self, metadata, fanout, opener.admission.gate(FORWARDED))
         self.dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = EffectRelay(self, self.router)
         self.effect_gate = EffectGate(metadata)

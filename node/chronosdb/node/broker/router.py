@@ -63,8 +63,8 @@ RELAY: Final = Traffic(64, per_node=True)
 #: Waits for the jobs that were running at a split.
 LOANS: Final = Traffic(32, per_node=True)
 
-#: While more requests of clients wait to be forwarded, new ones stay at their gate, which can shed
-#: them. That lasts only while answers arrive within `_PROGRESS_S`, so a silent peer stops nothing.
+#: While more requests of clients wait to be forwarded, new ones for their topics stay at a gate,
+#: which can shed them. That lasts only while answers arrive within `_PROGRESS_S`.
 _QUEUE_MAX: Final = 64
 _PROGRESS_S: Final = 1.0
 
@@ -118,7 +118,7 @@ class Router:
     """
 
     def __init__(self, topics: Topics, metadata: Metadata, fanout: Fanout, gate: Gate) -> None:
-        """`gate` is that of the entrance whose clients' requests are forwarded."""
+        """`gate` holds new requests for the topics whose forwarded requests queue."""
         self._gate = gate
         self._topics = topics
         self._metadata = metadata
@@ -204,8 +204,8 @@ class Router:
                 return await send(node, message, response)
             finally:
                 limiter.release()
-        if traffic is CLIENT and limiter.statistics().tasks_waiting == _QUEUE_MAX:
-            self._gate.hold(_PROGRESS_S)
+        if traffic is CLIENT:
+            self._note_queued(getattr(message, "topic", ""), limiter.statistics().tasks_waiting)
         with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
             async with limiter:
                 result = await send(node, message, response)
@@ -214,6 +214,16 @@ class Router:
                     self._gate.hold(_PROGRESS_S if is_long else 0)
                 return result
         raise timeout_error()
+
+    def _note_queued(self, topic: str, ahead: int) -> None:
+        """Send a topic's requests to the gate if one of them finds a long queue."""
+        gate = self._gate
+        if not (ahead or gate.waiting):
+            gate.topics.clear()
+        if topic and ahead >= _QUEUE_MAX:
+            gate.topics.add(topic)
+        if ahead == _QUEUE_MAX:
+            gate.hold(_PROGRESS_S)
 
     def leader(self, topic: str, index: int) -> str:
         """Return the name of a partition's leader; see `here` for the errors."""

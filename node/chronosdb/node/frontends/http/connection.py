@@ -137,15 +137,18 @@ class Connection:
         """Admit, queue or refuse a request as it arrives, and return whether it was refused."""
         pacing = self.port.pacing
         assert pacing is not None
-        self.is_admitted = pacing.requests.take(COST)
+        self.is_admitted = pacing.forwarded.take(COST)
         if self.is_admitted or (publish := whole_publish(bytes(data))) is None or publish.is_last:
+            return False
+        self.is_admitted = pacing.spares(publish)
+        if self.is_admitted:
             return False
         if pacing.refuses(publish, self.remote.address):
             self._refuse(pacing.refusal(publish))
             return True
         source = self.input
         waiter = Waiter(publish.cost, lambda: source.has_ended)
-        pacing.queue(waiter, self.remote.address)
+        pacing.queue(publish, waiter, self.remote.address)
         self._queued = pacing, publish, waiter
         return False
 

@@ -71,7 +71,7 @@ class Guard:
         exchange.default_headers = _HEADERS
         try:
             self._check(exchange)
-            if not (exchange.is_admitted or self.pacing.requests.take(COST)):
+            if not (exchange.is_admitted or self.pacing.forwarded.take(COST)):
                 await self.pacing.wait(exchange)
             await self._app(exchange)
         except HttpError as error:

@@ -27,9 +27,11 @@ from chronosdb.node.frontends.http.parsing import HEAD_END, SHORT_HEAD_BYTES, Un
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.network.streams import TcpStream
 from chronosdb.node.runtime.scheduling.admission import (
+    FORWARDED,
     OVERLOADED,
     UNIT_BYTES,
     Admission,
+    Gate,
     Ticket,
     Waiter,
 )
@@ -67,7 +69,9 @@ class Pacing:
 
     def __init__(self, admission: Admission, counts: RequestCounts, headers: Headers) -> None:
         """Refusals carry `headers`."""
-        self.requests = admission.gate("http")
+        self._requests = admission.gate("http")
+        #: Every request tries its `take` first. While that gate is held, the topic decides.
+        self.forwarded = admission.gate(FORWARDED)
         self.handshakes = admission.handshake_gate("https")
         self._counts = counts
         self._refusal = _encode_refusal(headers)
@@ -77,12 +81,15 @@ class Pacing:
         """Wait for the turn of a request that found no allowance, or raise HttpError."""
         if not exchange.path.startswith(PREFIX) or _URGENT.fullmatch(exchange.path):
             return
-        gate = self.requests
         host = exchange.remote.address
         topic, publishes = found.groups() if (found := _TOPIC.match(exchange.path)) else ("", "")
         is_chunked = b"transfer-encoding" in exchange.headers
         size = max(_CHUNKED_BYTES, exchange.unread_bytes()) if is_chunked else 0
         cost = _cost(size or int(exchange.headers.get(b"content-length", 0)))
+        # A pull does not wait in the router's queue.
+        gate = self._requests if exchange.path.endswith("/pull") else self._gate_of(topic)
+        if gate.take(cost):
+            return
         gate.note_source(host, topic, cost)
         # A host's publishes have a lane of their own, so that its workers' pulls get their share.
         lane = host, bool(publishes)
@@ -96,18 +103,27 @@ class Pacing:
 
     def first_publish(self, stream: TcpStream) -> Publish | None:
         """Return the publish of a new plaintext connection, unless the connection may be served."""
-        if self.requests.take(_CONNECTION_COST):
+        if self.forwarded.take(_CONNECTION_COST):
             return None
-        return whole_publish(stream.receive_now(_PEEK_BYTES, peek=True))
+        publish = whole_publish(stream.receive_now(_PEEK_BYTES, peek=True))
+        return None if publish is None or self.spares(publish) else publish
+
+    def spares(self, publish: Publish) -> bool:
+        """Draw on the allowance for a publish that only the hold on other topics has stopped."""
+        return self._gate_of(publish.topic).take(publish.cost)
+
+    def _gate_of(self, topic: str) -> Gate:
+        return self.forwarded if topic in self.forwarded.topics else self._requests
 
     def refuses(self, publish: Publish, host: str) -> bool:
         """Decide whether to refuse a publish that found no allowance. If not, it must `queue`."""
-        self.requests.note_source(host, publish.topic, publish.cost)
-        return self.requests.refuses((host, True))
+        gate = self._gate_of(publish.topic)
+        gate.note_source(host, publish.topic, publish.cost)
+        return gate.refuses((host, True))
 
-    def queue(self, ticket: Ticket, host: str) -> None:
+    def queue(self, publish: Publish, ticket: Ticket, host: str) -> None:
         """Queue the ticket of a publish."""
-        self.requests.add((host, True), ticket)
+        self._gate_of(publish.topic).add((host, True), ticket)
 
     def refusal(self, publish: Publish, *, has_left: bool = False) -> bytes:
         """Count a publish that is not served, and return its response."""

@@ -139,7 +139,7 @@ class Server:
         else:
             self._connections += 1
             if pacing and publish:
-                pacing.queue(ticket := FirstPublish(publish, stream, decided), host)
+                pacing.queue(publish, ticket := FirstPublish(publish, stream, decided), host)
                 return ticket
             nursery.start_soon(self._run_connection, stream, name=_TASK_NAME)
         return None

@@ -28,6 +28,9 @@ from chronosdb.node.runtime.network.streams import Stream
 
 OVERLOADED: Final = "the node has more requests than it can serve; try again later"
 
+#: The gate of the HTTP requests whose topics wait for other nodes.
+FORWARDED: Final = "http_forwarded"
+
 ALLOWANCE: Final = 384
 #: A request costs one more unit for so many bytes.
 UNIT_BYTES: Final = 8192
@@ -194,6 +197,8 @@ class Gate:
         self.take: Callable[[int], bool] = admission.take
         #: Ends when the gate's hold does.
         self._hold: trio.CancelScope | None = None
+        #: For a gate that can be held: the topics whose requests must pass it.
+        self.topics: set[str] = set()
         self.note_source = admission.note_source
         #: Invariant: no lane is empty, and a gate with a lane is in `Admission.turns` or held.
         self._lanes = OrderedDict[Hashable, deque[Ticket]]()
