@@ -29,6 +29,7 @@ from chronosdb.client.consuming.losses import log_tag
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.reporting import Reporting
 from chronosdb.client.consuming.reports import Reports
+from chronosdb.client.consuming.settlement import Settlement
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.joining import join_group
@@ -1083,18 +1084,18 @@ class Client:
         sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
         reporting = Reporting.of(self._reports, self._cluster.client_name, options, membership)
         transactor = Transactor(sender, self._seams, inbox, reporting)
-        subscription = Subscription(membership, inbox, transactor, self._tasks)
+        settlement = Settlement(membership, inbox, transactor, self._tasks)
         failure = None
         try:
             await membership.joined()
             log_tag(options)
-            yield subscription
+            yield Subscription(settlement, self._tasks)
         except BaseException as error:
             failure = error
             raise
         finally:
             self._inboxes.remove(inbox)
-            subscription.interruptions.end(failure)
+            settlement.interruptions.end(failure)
             await reporting.leave(failure)
 
     # ---- administration ----------------------------------------------------------------------

@@ -12,7 +12,7 @@ import anyio.lowlevel
 
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.outcomes import ending
-from chronosdb.client.consuming.subscription import Subscription, check_wait
+from chronosdb.client.consuming.subscription import Subscription, check_wait, settlement_of
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.transaction import Transaction
@@ -299,7 +299,8 @@ class SyncSubscription:
         if self._bridge.can_defer:
             check_wait(timeout)
             if choice := self._bridge.decide(events._choose, events._take_chosen):  # noqa: SLF001 - not public
-                return SyncDelivery(self._bridge, Delivery(choice.chunk, choice.index, events))
+                chosen = Delivery(choice.chunk, choice.index, settlement_of(events))
+                return SyncDelivery(self._bridge, chosen)
         delivery = self._bridge.call(partial(events.receive, timeout))
         return None if delivery is None else SyncDelivery(self._bridge, delivery)
 

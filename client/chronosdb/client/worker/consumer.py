@@ -14,7 +14,7 @@ from anyio.lowlevel import checkpoint_if_cancelled
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, settlement_of
 from chronosdb.client.runtime.contexts import run_in
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.log import worker_log as log
@@ -224,7 +224,7 @@ class Consumer:
     async def enforce_stops(self, events: Subscription) -> None:
         """Cancel the calls of an `async def` handler whose events are to stop. Runs until cancelled."""
         while True:
-            await events.await_stops()
+            await settlement_of(events).await_stops()
             for slot in self._running:
                 slot.stop_if_requested()
 

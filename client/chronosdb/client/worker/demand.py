@@ -17,7 +17,7 @@ from typing import Final
 import anyio
 
 from chronosdb.client.consuming.inbox import Inbox
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, settlement_of
 from chronosdb.client.consuming.windows import Windows, deal
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.threads import loop_clock
@@ -138,8 +138,9 @@ class Demand:
         slots = handler.concurrency if self._turns is None else self._turns.limit
         level = self._levels.setdefault(handler.priority, _Level(_Pace(slots)))
         self._levels = dict(sorted(self._levels.items(), reverse=True))
-        windows = events._membership.windows  # noqa: SLF001 - not public
-        share = _Share(handler, intake, lane, events._inbox, windows, _Pace(handler.concurrency))  # noqa: SLF001
+        settlement = settlement_of(events)
+        windows = settlement.membership.windows
+        share = _Share(handler, intake, lane, settlement.inbox, windows, _Pace(handler.concurrency))
         level.shares[share] = None
         share.inbox.on_sharing = partial(self._note_sharing, share)
         self._note_sharing(share)

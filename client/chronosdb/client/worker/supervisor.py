@@ -14,7 +14,7 @@ import anyio
 from anyio.lowlevel import current_token
 
 from chronosdb.client.client import Client
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, settlement_of
 from chronosdb.client.joining import join_group
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.log import worker_log as log
@@ -225,7 +225,7 @@ class Supervisor:
         ):
             shared = self._turns and Demand(self._turns)
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
-                subscription.supervised = True
+                settlement_of(subscription).supervised = True
                 lane = (
                     None if self._turns is None else HandlerLane(self._turns, handler, subscription)
                 )

@@ -18,7 +18,7 @@ from typing import Final, Self
 import anyio
 
 from chronosdb.client.consuming.delivery import Delivery
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, settlement_of
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.worker.handler import Handler
 
@@ -51,12 +51,13 @@ class HandlerLane:
 
     def __init__(self, turns: Turns, handler: Handler, events: Subscription) -> None:
         self._turns = turns
-        self._handler = handler
+        self.handler = handler
         self._events = events
-        self._inbox = events._inbox  # noqa: SLF001 - not part of the public API
+        settlement = settlement_of(events)
+        self.inbox = settlement.inbox
         self._running = 0
-        self._inbox.has_free_slot = lambda: turns.free > 0
-        self._windows = events._membership.windows  # noqa: SLF001
+        self.inbox.has_free_slot = lambda: turns.free > 0
+        self._windows = settlement.membership.windows
         #: The lowest is first: by priority, and then by when the lane last took a turn.
         self._place = -handler.priority, next(turns.numbers)
         self.is_taking = self.is_blocked = False
@@ -67,7 +68,7 @@ class HandlerLane:
 
     async def __anext__(self) -> Delivery:
         turns = self._turns
-        inbox = self._inbox
+        inbox = self.inbox
         while True:
             was_empty = not inbox.credits.buffered
             if self not in turns.line:
@@ -82,7 +83,7 @@ class HandlerLane:
                 del turns.line[self]
                 turns.changed.fire()
             if event is not None:
-                self._place = -self._handler.priority, next(turns.numbers)
+                self._place = -self.handler.priority, next(turns.numbers)
                 self._keep_place()
                 return event
             if inbox.closed:
@@ -105,15 +106,15 @@ class HandlerLane:
         self._turns.changed.fire()
         if self._turns.free == 1:
             for lane in self._turns.lanes:
-                if not lane._inbox.is_shut:  # noqa: SLF001
-                    lane._inbox.maybe_idle.set()  # noqa: SLF001
+                if not lane.inbox.is_shut:
+                    lane.inbox.maybe_idle.set()
 
     def _may_be_outranked(self) -> bool:
         """Tell whether the worker is idle, and a more urgent timer may have fired with this lane's."""
         turns = self._turns
-        if turns.free < turns.limit or not self._inbox.has_new_timer(_LATE_MS):
+        if turns.free < turns.limit or not self.inbox.has_new_timer(_LATE_MS):
             return False
-        return any(lane._handler.priority > self._handler.priority for lane in turns.lanes)  # noqa: SLF001
+        return any(lane.handler.priority > self.handler.priority for lane in turns.lanes)
 
     async def _wait_for_turn(self) -> bool:
         """Wait until this lane is first in line and a turn is free, or the subscription closes.
@@ -121,7 +122,7 @@ class HandlerLane:
         Return False instead if its events have been handed back.
         """
         turns = self._turns
-        inbox = self._inbox
+        inbox = self.inbox
         inbox.waiting += 1  # Otherwise a long wait would look like a stalled application.
         try:
             while not (inbox.closed or (turns.free > 0 and self._is_first())):
@@ -136,17 +137,17 @@ class HandlerLane:
         turns = self._turns
         if self._place != min(turns.line.values()):
             return False
-        return not any(lane._precedes(self._place) for lane in turns.lanes)  # noqa: SLF001
+        return not any(lane.precedes(self._place) for lane in turns.lanes)
 
-    def _precedes(self, place: tuple[int, int]) -> bool:
+    def precedes(self, place: tuple[int, int]) -> bool:
         """Tell whether this lane is slow, and about to join the line ahead of `place`."""
-        if self._inbox.is_shut or self._inbox.outdated is None or self._place >= place:
+        if self.inbox.is_shut or self.inbox.outdated is None or self._place >= place:
             return False
-        has_task = self._running < self._handler.concurrency and not self._inbox.closed
+        has_task = self._running < self.handler.concurrency and not self.inbox.closed
         return (
             has_task
             and not self.is_blocked
-            and (self._inbox.credits.buffered > 0 or self._windows.is_asking)
+            and (self.inbox.credits.buffered > 0 or self._windows.is_asking)
         )
 
     async def _take(self) -> Delivery | None:
@@ -172,8 +173,8 @@ class HandlerLane:
 
         That task has yet to wake up, and a handler of lower priority must not get ahead meanwhile.
         """
-        has_task = self._running < self._handler.concurrency and self._handler.rate is None
-        if has_task and self._inbox.credits.buffered:
+        has_task = self._running < self.handler.concurrency and self.handler.rate is None
+        if has_task and self.inbox.credits.buffered:
             self._join_line()
 
     def _join_line(self) -> None:
