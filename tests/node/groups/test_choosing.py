@@ -10,10 +10,10 @@ from chronosdb.wire.messages.consuming import NEEDS_CLAIM
 
 
 @asynccontextmanager
-async def in_a_quick_loop(db):
+async def in_a_quick_loop(db, expires_ts=None):
     """Yield a subscription whose next events are announced, and their chunk."""
     await db.create_topic("quick")
-    await db.publish_many("quick", [Event(payload=b"")] * 100)
+    await db.publish_many("quick", [Event(payload=b"", expires_ts=expires_ts)] * 100)
     async with db.consume("quick", group="g", mode="shared", slots=1) as events:
         while not (choice := events._choose(None)):
             assert await events.receive(1)
@@ -39,7 +39,7 @@ async def test_nothing_is_chosen_after_a_long_job(db):
 
 @pytest.mark.parametrize("cause", ["closed", "silence", "suspend", "claim", "lease", "expiry"])
 async def test_nothing_is_chosen_that_may_not_start(db, cause, monkeypatch):
-    async with in_a_quick_loop(db) as (events, chunk):
+    async with in_a_quick_loop(db, 2**42 if cause == "expiry" else None) as (events, chunk):
         match cause:
             case "closed":
                 events.close()

@@ -152,9 +152,13 @@ class Chunk:
         self.nbytes = 0
         return self
 
+    def was_suspended(self) -> bool:
+        """Tell whether the machine was suspended after the events were sent. Thread-safe."""
+        return self.attachment.suspends.has_occurred_since(self.uncounted_s)
+
     def check_for_suspend(self) -> None:
-        """Have the events claimed, if the machine was suspended after they were sent. Thread-safe."""
-        if self.attachment.suspends.has_occurred_since(self.uncounted_s):
+        """Have the events claimed, if the machine was suspended. Thread-safe."""
+        if self.was_suspended():
             self._require_claims()
             self.uncounted_s = math.inf
 

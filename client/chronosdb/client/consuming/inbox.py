@@ -168,7 +168,7 @@ class Inbox:
         if not self._chunks or (starts := (chunk := self._chunks[0]).starts) is None:
             return False
         number = chunk.number + chunk.handed
-        if starts.allows(number, starts.now_s()):
+        if number < starts.allowed_until(starts.now_s()):
             return False
         starts.prepare(number, max(limit, self._slots - self.credits.held))
         self.announcing.fire()
@@ -354,20 +354,12 @@ class Inbox:
             chunk = self._chunks[0]
             start = chunk.handed
             stop = start + 1 if limit == 1 else min(start + limit, chunk.end)
-            # The leases ran out without renewal, as when the event loop was blocked.
-            if self.leases.buffer_expired(chunk, now_s):
-                self._truncate(chunk, start)
-                continue
-            if chunk.batch.expiry_len:
-                stop = next((i for i in range(start, stop) if chunk.has_expired(i, now_s)), stop)
-                if stop == start:
-                    self._skip_expired(chunk, now_s)
-                    continue
             starts = None if reserves else chunk.starts
-            if starts is not None:
-                stop = min(stop, starts.announced - chunk.number)
-                if stop <= start or now_s >= starts.connection.fresh_until_s:
-                    break
+            stop = self._may_start_until(chunk, start, stop, starts, now_s)
+            if stop <= start:
+                if self._drop_expired(chunk, now_s):
+                    continue
+                break
             chunk.check_for_suspend()
             if chunk.needs and (stop := self._isolate(chunk, start, stop)) == start:
                 if self._put_off(chunk, now_s):
@@ -394,17 +386,37 @@ class Inbox:
         try:
             chunk = self._chunks[place]
             index = index or chunk.handed
-            if self.leases.buffer_expired(chunk, now_s) or chunk.has_expired(index, now_s):
+            if self._may_start_until(chunk, index, index + 1, chunk.starts, now_s) <= index:
                 return None
         except LookupError:  # The buffer ends here, or the event loop is changing it.
             return None
-        if self.closed or chunk.needs or self._isolated is not None:
-            return None
-        if chunk.starts is not None and not chunk.starts.allows(chunk.number + index, now_s):
-            return None
-        if chunk.attachment.suspends.has_occurred_since(chunk.uncounted_s):
+        if self.closed or chunk.needs or self._isolated is not None or chunk.was_suspended():
             return None
         return Choice(place, chunk, index, now_s)
+
+    def _may_start_until(
+        self, chunk: Chunk, start: int, stop: int, starts: Starts | None, now_s: float
+    ) -> int:
+        """Lower `stop` to the first event that has expired, or that `starts` has not announced.
+
+        If the event at `start` may not start, the result is `start` or less. Thread-safe.
+        """
+        if self.leases.buffer_expired(chunk, now_s):
+            return start
+        if chunk.batch.expiry_len:
+            stop = next((i for i in range(start, stop) if chunk.has_expired(i, now_s)), stop)
+        return stop if starts is None else min(stop, starts.allowed_until(now_s) - chunk.number)
+
+    def _drop_expired(self, chunk: Chunk, now_s: float) -> bool:
+        """Remove a chunk's next events if they or their leases have expired, and tell if so."""
+        # The leases ran out without renewal, as when the event loop was blocked.
+        if self.leases.buffer_expired(chunk, now_s):
+            self._truncate(chunk, chunk.handed)
+        elif chunk.has_expired(chunk.handed, now_s):
+            self._skip_expired(chunk, now_s)
+        else:
+            return False
+        return True
 
     def take_chosen(self, choice: Choice) -> None:
         """Remove the first buffered event, which another thread has started."""

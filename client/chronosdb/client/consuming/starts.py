@@ -71,16 +71,16 @@ class Starts:
         until_s = self.connection.received_s - age_s + FRESH_S
         self.connection.fresh_until_s = max(self.connection.fresh_until_s, until_s)
 
-    def allows(self, number: int, now_s: float) -> bool:
-        """Tell whether event `number` is announced, and the node was heard from recently."""
-        return number < self.announced and now_s < self.connection.fresh_until_s
+    def allowed_until(self, now_s: float) -> int:
+        """Return the number of the first event that may not start. A silent node allows none."""
+        return self.announced if now_s < self.connection.fresh_until_s else 0
 
     def try_start(self, number: int) -> bool:
         """Return whether event `number` may start now. Thread-safe.
 
         If it may, it is counted as started, so that `retract` leaves it announced.
         """
-        if not self.allows(number, self.now_s()):
+        if number >= self.allowed_until(self.now_s()):
             return False
         if number >= self.started:  # No thread switch can separate this from the next line.
             self.started = number + 1
