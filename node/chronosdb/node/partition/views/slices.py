@@ -8,7 +8,7 @@ sorted runs of `timer_runs.py`. Every function that takes the store does blockin
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -52,6 +52,58 @@ class Rows(NamedTuple):
         return puts, [self.keys[row] for row in np.flatnonzero(left == 0).tolist()]
 
 
+class Writer:
+    """The passes over a partition's rows, which advance by one step in each checkpoint.
+
+    The steps run in the checkpoint's thread, and add the keys to delete to `deletes`.
+    """
+
+    def __init__(
+        self, store: KeyValue, pruning_key: bytes | None = None, *, has_rows: bool = False
+    ) -> None:
+        self._store = store
+        #: While rows are pruned: the key at which that continues.
+        self.pruning_key = pruning_key
+        self.has_rows = has_rows
+
+    @property
+    def is_pruning(self) -> bool:
+        return self.pruning_key is not None
+
+    def begin_checkpoint(self, *, prune: bool) -> bool:
+        """Note that a checkpoint writes rows, and return whether it begins to prune them."""
+        self.has_rows = True
+        if not prune or self.is_pruning:
+            return False
+        self.pruning_key = b""
+        return True
+
+    def prune_step(
+        self, is_valid: Callable[[Due], NDArray[np.bool_]], deletes: list[bytes]
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the next rows that have lost outdated timers."""
+        if self.pruning_key is None:
+            return []
+        rows = _read_step(self._store, self.pruning_key)
+        self.pruning_key = rows.next_key
+        shrunk, emptied = rows.keeping(is_valid(rows.due))
+        deletes += emptied
+        return shrunk
+
+    def first_conversion(self) -> tuple[bytes, bytes] | None:
+        """Return what `convert_step` begins with, or None if there is nothing to convert."""
+        return (FIRST_KEY, FIRST_KEY) if self.has_rows else None
+
+    def convert_step(
+        self, converted: tuple[bytes, bytes], deletes: list[bytes]
+    ) -> tuple[tuple[bytes, bytes] | None, Due]:
+        """Delete the range of the previous step, and return the next range with its timers."""
+        start, stop = converted
+        deletes += (key for key, _ in self._store.scan(start, stop))
+        rows = _read_step(self._store, stop)
+        return ((stop, rows.next_key or END_KEY) if rows.keys else None), rows.due
+
+
 def read(
     store: KeyValue, first_key: bytes, start_ms: int, stop_ms: int, wanted: float
 ) -> tuple[Due, int]:
@@ -71,7 +123,7 @@ def read(
     return _decoded(rows, None).due, stop_ms
 
 
-def read_step(store: KeyValue, first_key: bytes) -> Rows:
+def _read_step(store: KeyValue, first_key: bytes) -> Rows:
     """Read the rows from `first_key` on that one step of a pass handles."""
     rows: dict[bytes, bytes] = {}
     count = 0

@@ -116,18 +116,16 @@ class TimerIndex:
         self._next: Catalog | None = None
         #: The catalogs that open snapshots use, by the snapshot's id.
         self._in_use: dict[int, Catalog | None] = {}
-        self._has_slices = False
-        #: While slices are pruned: the key at which that continues.
-        self._pruning_key: bytes | None = None
+        self._slices = slices.Writer(store)
         #: The cancels and reschedules since the last pruning began.
         self.outdated = 0
 
     def load(self) -> None:
         """Load the last checkpoint. One of version 0.8.0 or earlier has no count, and is pruned."""
         outdated, catalog = self._store.get_many([_OUTDATED_KEY, _CATALOG_KEY])
-        self.outdated, self._pruning_key = _decode_outdated(outdated) if outdated else (0, b"")
+        self.outdated, pruning_key = _decode_outdated(outdated) if outdated else (0, b"")
         self._saved = self._next = None if catalog is None else _decode_catalog(catalog)
-        self._has_slices = catalog is None
+        self._slices = slices.Writer(self._store, pruning_key, has_rows=catalog is None)
 
     @property
     def has_runs(self) -> bool:
@@ -138,7 +136,7 @@ class TimerIndex:
     def has_work(self) -> bool:
         """Whether another checkpoint is needed even if nothing is written."""
         if (catalog := self._saved) is None:
-            return self._pruning_key is not None or (self._has_slices and self._may_write_runs())
+            return self._slices.is_pruning or (self._slices.has_rows and self._may_write_runs())
         is_converting = catalog.converted is not None
         return is_converting or catalog.is_pruning or len(catalog.obsolete) > _OBSOLETE_MAX
 
@@ -169,14 +167,12 @@ class TimerIndex:
         has_many = self.outdated > max(_OUTDATED_MIN, _OUTDATED_SHARE * len(live.pending))
         deletes: list[bytes] = []
         if self._saved is None and not self._may_write_runs():
-            self._has_slices = True
-            if has_many and self._pruning_key is None:
+            if self._slices.begin_checkpoint(prune=has_many):
                 self.outdated = 0
-                self._pruning_key = b""
             puts = self._slice_rows(new, lsn, live, self.outdated, deletes)
             return Changes(puts, deletes, [slices.keys_before(unfired_ms)])
-        unconverted = (slices.FIRST_KEY, slices.FIRST_KEY) if self._has_slices else None
-        self._next = Catalog(converted=unconverted) if self._saved is None else self._saved.copy()
+        first = Catalog(converted=self._slices.first_conversion())
+        self._next = first if self._saved is None else self._saved.copy()
         if has_many and not self._next.is_pruning:
             self.outdated = 0
             self._next.prune()
@@ -202,14 +198,9 @@ class TimerIndex:
         self, new: list[Due], lsn: int, live: Live, outdated: int, deletes: list[bytes]
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows of a checkpoint below feature level 7."""
-        if self._pruning_key is not None:
-            rows = slices.read_step(self._store, self._pruning_key)
-            self._pruning_key = rows.next_key
-            shrunk, emptied = rows.keeping(live.mask(rows.due))
-            deletes += emptied
-            yield from shrunk
+        yield from self._slices.prune_step(live.mask, deletes)
         yield from slices.encoded(live.valid(joined(new)).distinct(), lsn)
-        yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, self._pruning_key))
+        yield _OUTDATED_KEY, msgspec.msgpack.encode((outdated, self._slices.pruning_key))
 
     def _run_rows(
         self,
@@ -225,11 +216,8 @@ class TimerIndex:
         if deletes is not None:
             deletes += catalog.take_garbage()
             if catalog.converted is not None:
-                start, stop = catalog.converted
-                deletes += (key for key, _ in self._store.scan(start, stop))
-                rows = slices.read_step(self._store, stop)
-                catalog.converted = (stop, rows.next_key or slices.END_KEY) if rows.keys else None
-                new = [*new, rows.due]
+                catalog.converted, old = self._slices.convert_step(catalog.converted, deletes)
+                new = [*new, old]
         due = live.valid(joined(new)).distinct()
         yield from catalog.advance(self._store, due, unfired_ms, live.valid)
         yield _CATALOG_KEY, msgspec.msgpack.encode(catalog)
