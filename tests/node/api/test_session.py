@@ -139,3 +139,9 @@ async def test_streams_write_to_the_sink_until_the_session_closes(autojump_clock
         await node.wait(10)
         assert list(map(type, output)) == [m.Deliver, m.Deliver, m.Replayed]
         assert [(g.members, g.lag) for g in await session.list_groups("t")] == [(0, 1)]
+
+
+async def test_a_missing_topic_is_named_in_the_details(db):
+    with pytest.raises(NotFound) as raised:
+        await db.publish("misspelled", b"x")
+    assert raised.value.details == {"topic": "misspelled"}

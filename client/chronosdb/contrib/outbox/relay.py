@@ -236,7 +236,10 @@ def _park(table: Table, ids: Sequence[int], error: ChronosError) -> None:
 def _is_about(error: ChronosError, row: Row) -> bool:
     """Tell whether a refusal names a topic or a grant that a row needs."""
     grants = _GRANTS.get(action_of(row.verb), ())
-    if isinstance(error, NotFound):  # Only the message names the topic.
+    if isinstance(error, NotFound):
+        if "topic" in error.details:
+            return bool(grants) and error.details["topic"] == row.topic
+        # A node before 0.11.0 names the topic only in its message.
         return bool(grants) and error.message.startswith(f"there is no topic {row.topic!r}")
     return error.details.get("needs") in [f"{grant}:{row.topic}" for grant in grants]
 

@@ -42,6 +42,7 @@ from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.concurrency.future import await_callback
 from chronosdb.node.runtime.concurrency.locks import KeyedLock
+from chronosdb.node.runtime.errors import no_topic
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.node.runtime.scheduling.admission import FORWARDED
 from chronosdb.raft import (
@@ -133,7 +134,7 @@ class Broker:
         """Return a topic's metadata, or raise NotFound."""
         info = self._metadata.view.topics.get(name)
         if info is None:
-            raise NotFound(f"there is no topic {name!r}; create it first (create_topic)")
+            raise no_topic(name, "; create it first (create_topic)")
         return info
 
     async def lookup(self, find: Callable[[], T]) -> T:

@@ -9,6 +9,7 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.replication.quorum import default_min_insync
+from chronosdb.node.runtime.errors import no_topic
 from chronosdb.raft import (
     TOPIC_SETTINGS,
     FeatureLevel,
@@ -18,7 +19,7 @@ from chronosdb.raft import (
     UpdateTopic,
     settings_problem,
 )
-from chronosdb.wire.errors import InvalidArgument, NotFound
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
 
 #: The settings that a dead-letter topic inherits. A higher value is always more durable.
@@ -45,7 +46,7 @@ async def update_topic(
     _check_request(changes, reset)
     topic = (await metadata.read()).topics.get(name)
     if topic is None:
-        raise NotFound(f"there is no topic {name!r}")
+        raise no_topic(name)
     settings = {k: v for k, v in {**topic.settings, **changes}.items() if k not in reset}
     if validate is not None:
         validate(settings)

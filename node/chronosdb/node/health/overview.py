@@ -32,13 +32,14 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.errors import no_topic
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 from chronosdb.raft import NodeState as State
 from chronosdb.raft.machine.by_machine import MachineOf
 from chronosdb.raft.machine.sites import count_machines, sites_of
 from chronosdb.sched import TZDATA_RELEASE
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.problems import NOTICE, ProblemKind
 
 #: How long a status request waits for unresponsive nodes.
@@ -138,7 +139,7 @@ class Overview:
         if topic is not None:
             info = view.topics.get(topic)
             if info is None:
-                raise NotFound(f"there is no topic {topic!r}")
+                raise no_topic(topic)
             machine_of = view.machine_of()
             partitions = [
                 _partition(info, p, reports.lags, machine_of) for p in range(info.partitions)

@@ -32,6 +32,11 @@ _BY_STATUS: dict[Status, type[ChronosError]] = {
 }
 
 
+def no_topic(name: str, advice: str = "") -> NotFound:
+    """Return the error for a topic that does not exist."""
+    return NotFound(f"there is no topic {name!r}{advice}", details={"topic": name})
+
+
 def from_log_error(error: WalError) -> ChronosError:
     """Convert a log or disk error to the error reported to clients."""
     match error:
