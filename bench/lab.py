@@ -7,7 +7,6 @@ so it does not affect the results.
 from __future__ import annotations
 
 import shutil
-import signal
 import tempfile
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
@@ -132,26 +131,6 @@ def start_together(
             if one.exception() is None:
                 stack.enter_context(one.result())
     return [one.result() for one in starting]
-
-
-@contextmanager
-def interrupted_after(seconds: float) -> Iterator[None]:
-    """Limit the time of blocking work in a client process, which `WORK_S_MAX` cannot cancel.
-
-    Raises:
-        BenchError: the time is up. That is repeated each second, in case the clean-up blocks too.
-    """
-
-    def interrupt(*_: object) -> None:
-        raise BenchError(f"the client did not finish within {seconds:g} s")
-
-    previous = signal.signal(signal.SIGALRM, interrupt)
-    signal.setitimer(signal.ITIMER_REAL, seconds, 1)
-    try:
-        yield
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, previous)
 
 
 async def _admit(server: str, node: str, peer_address: str) -> None:

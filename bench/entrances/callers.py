@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import anyio
 
+from bench.entrances.receiver import Receiver
 from bench.entrances.servers import Servers
 from bench.errors import BenchError
-from bench.pieces.webhooks import Receiver
 from chronosdb.client import Client, Event, connect
 
 TOPIC: Final = "bench"

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from bench.entrances.receiver import ALLOW_LOOPBACK
 from bench.errors import BenchError
 from bench.host import free_ports
 from bench.lab import Lab, start_together
 from bench.node_process import NodeProcess, addresses, cpu_s, worker_options
 from bench.peers import postgres_queue
 from bench.peers.server import POLL_S, ROOT, START_S_MAX
-from bench.pieces.webhooks import ALLOW_LOOPBACK
 from chronosdb.client.cli.cluster_files import TOKEN_FILE, Plan, parse_node, write_files
 from chronosdb.client.cli.cluster_secrets import security_files
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine
 from bench.measuring import Options, measure, select
-from bench.pieces import revoke
 from bench.pieces.mixed import passed_over_s
 from bench.record import Record, read_record, write_record
 
@@ -104,15 +102,6 @@ def test_a_failing_case_stops_after_two_tries_and_others_continue(lab: Lab) -> N
     assert found.results[0].failures == ["an event came twice"] * 2
     assert len(found.results[1].runs) == 3
     assert found.failed()
-
-
-@pytest.mark.long
-def test_a_silent_redis_fails_a_revocation_case(lab: Lab) -> None:
-    pytest.importorskip("redis")
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = f"redis://127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(BenchError, match="did not finish"):
-            lab.run(revoke._revoke, url, url, 1, limit_s=0.5)
 
 
 def test_a_cell_is_the_median_with_the_lowest_and_the_highest() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -44,35 +43,20 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
 
 SMALL_RUNS = [
     ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
-    ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
     ("machines --count 2 --rate 20 --seconds 1", "idle CPU % per process"),
-    ("http --events 1000 --count 2 --case kept", "busiest CPU µs/request"),
     ("overload --seconds 1 --case kept", "capacity/s"),
     ("entrances --seconds 1 --callers 2", "events/s"),
     ("entrances --seconds 1 --callers 2 --nodes 3 --secure --work http-job", "events/s"),
     ("failover --case also", "serving s"),
-    ("catch-up --events 1000 --case local", "in sync s"),
     ("year --events 2000 --seconds 1", "received"),
-    ("scale --count 8 --seconds 1", "transfer s"),
-    ("rebalance --count 8 --members 1", "node restarted s"),
     ("split --events 1000 --case split", "short job max s"),
     ("fleet --count 100", "publish max ms"),
     ("limits --percent 1", "start s"),
     ("celery --events 1000 --case ChronosDB", "tasks/s"),
-    ("revoke --case ChronosDB", "heard ms"),
-    ("sends --events 1000", "ChronosDB / Redis"),
     ("jobs --events 1000 --seconds 1 --case ChronosDB", "jobs/s"),
     ("mixed --events 1000 --seconds 1 --case ChronosDB", "all started after s"),
-    ("keys --count 1000", "cold ms"),
-    ("webhooks --events 1000 --case drain", "calls/s"),
     ("buffers --events 2000 --seconds 1 --case credits", "jobs/s"),
-    ("cliffs --events 1000 --case key_concurrency", "with / without"),
     ("dashboard --count 1000 --rate 50 --seconds 4", "p99 ratio"),
-    ("kafka --events 2000 --seconds 1 --rate 100", "Kafka/native"),
-    ("replay --events 2000 --seconds 1 --case fired", "events/s"),
-    ("restart --events 2000", "views rebuilt s"),
-    ("secure --events 8000 --seconds 1", "events/s"),
-    ("tenants --events 2000 --count 1000 --seconds 1", "peak RSS MB"),
 ]
 
 
@@ -86,8 +70,6 @@ def test_every_piece_is_run_by_a_test_or_for_a_release():
 @pytest.mark.soak
 @pytest.mark.parametrize(("command", "figure"), SMALL_RUNS)
 def test_the_long_pieces_run_at_a_small_size(tmp_path: Path, command: str, figure: str) -> None:
-    if command.startswith("sends") and not shutil.which("redis-server"):
-        pytest.skip("needs redis-server")
     path = tmp_path / "found.json"
     result = CliRunner().invoke(main, [*command.split(), "--runs", "1", "--json", str(path)])
     assert result.exit_code == 0, result.output
