@@ -43,6 +43,8 @@ ERAS = ("old", "new")
 #: Attributes that depend on the moment of asking, or are opaque.
 PASSING = {"leaders", "lag_ms", "lateness_ms", "members", "token", "status", "overlap_until_ms"}
 PASSING |= {"held_by"}
+#: The ids of jobs, each of which has reported that ending.
+REPORTED = ("succeeded", "failed", "retried")
 #: Questions whose answers hold within the dedup window only.
 BY_ID = ("get ", "publish ")
 #: Those that hold while a webhook's earlier secret signs or `max_wait` lasts: a year at most.
@@ -278,9 +280,18 @@ async def _stored_in_full(db: Client, site: Site, given: Facts, read: Facts) -> 
     if given.get("level", 0) >= 5:
         status = await db.split_status("unsplit")
         found["a cancelled split"] = [status.phase, status.partitions, status.target]
+    return found | await _stored_endings(db, given)
+
+
+async def _stored_endings(db: Client, given: Facts) -> Facts:
+    found: Facts = {}
     for topic in (f"stops-{era}" for era in ERAS if given.get("level", 0) >= 6):
         for name in ("stopped", "finished"):
             found[f"get {topic} {name} in all groups"] = await db.story(topic, name)
+    for topic in (f"reports-{era}" for era in ERAS if given.get("level", 0) >= 8):
+        for name in REPORTED:
+            found[f"get {topic} {name} in all groups"] = await db.story(topic, name)
+        found[f"{topic} of a task"] = await listed(db.pending(topic, task="shop.sum"))
     return found
 
 

@@ -96,6 +96,7 @@ def answered(site: Site) -> Facts:
     _controls(call, site)
     _workers(call, site)
     _splits_and_stops(call)
+    _names(call)
     return found
 
 
@@ -238,3 +239,20 @@ def _splits_and_stops(call: Call) -> None:
     call(f"POST {films}/groups/g/release (stopped)", {**held, "started": True})
     call(f"GET {films}/story?message_id=b")
     call(f"POST {films}/groups/g/ack (by a worker)", held)
+
+
+def _names(call: Call) -> None:
+    named = "/topics/named"
+    call(f"PUT {named}", {})
+    call(f"PUT {named}/groups/g", {})
+    call(f"PATCH {named}/groups/g (history)", {"settings": {"history": True}})
+    job = {"meta": {"task": "shop.sum"}, **TEXT}
+    call(f"POST {named}/events (for later)", {"after": "1d", **job})
+    call(f"POST {named}/events (for now)", {"message_id": "a", **job})
+    pulled = call(f"POST {named}/groups/g/pull", {"wait": 5}, lambda one: one["events"])
+    receipts = [event["receipt"] for event in pulled.get("events", ())]
+    call(f"POST {named}/groups/g/ack", {"receipts": receipts})
+    call(f"GET {named}/story?message_id=a", None, lambda one: one["groups"][0].get("attempts"))
+    call(f"GET {named}/tasks")
+    call(f"GET {named}/count?task=shop.sum")
+    call(f"POST {named}/cancel (by name)", {"task": "shop.sum"})

@@ -66,7 +66,7 @@ HERE = Path(__file__).resolve().parent
 LAYOUTS = ("single", "cluster")
 RESTORED = ("single",)
 #: The feature level of the installed version.
-LEVEL = 7
+LEVEL = 8
 #: The longest that a node accepts: a dedup window, and a retry's delay or an overlap of secrets.
 WINDOW_MS = 3660 * 86_400_000
 YEAR_S = 366 * 86_400
@@ -106,7 +106,7 @@ hours = mmap.mmap(os.open({AHEAD!r}, os.O_RDONLY), 1, prot=mmap.PROT_READ)
 time.time_ns = lambda real=time.time_ns, hours=hours: real() + hours[0] * 3600 * 10**9
 """
 KINDS = """publish fire settle retry group epoch cancel move carry groups atomic relayed
-    withdraw failure erase keep start producers hold seal roster clock hide stop loans"""
+    withdraw failure erase keep start producers hold seal roster clock hide stop loans attempts"""
 #: What the compaction keeps of the fired events.
 KEPT = ["old-9", "old-10", "old-tombstone", "old-keyless"]
 #: The payload of the last events that are compared.
@@ -189,6 +189,7 @@ def record_answers(folder: Path, layout: str, given: Facts, stored: Facts) -> No
     as_meant_at_level_5(stored, used)
     as_meant_at_level_6(stored, used)
     as_meant_at_level_7(used)
+    as_meant_at_level_8(stored)
     splits_as_meant(given, stored, used)
     write(folder / f"{layout}.json", {"given": given, "stored": stored, "used": used})
 
@@ -442,6 +443,20 @@ def as_meant_at_level_7(used: Facts) -> None:
         assert used[f"publish kafka {era} with used numbers"] == ["b'three'", "b'four'"]
 
 
+def as_meant_at_level_8(stored: Facts) -> None:
+    for era in ERAS:
+        stories = (stored[f"get reports-{era} {name} in all groups"] for name in data.REPORTED)
+        outcomes = [story["groups"][0] for story in stories]
+        assert [one["ended_as"] for one in outcomes] == list(data.REPORTED), outcomes
+        for one in outcomes:
+            assert [attempt["ended_as"] for attempt in one["attempts"]] == [
+                "nacked",
+                one["ended_as"],
+            ]
+        assert "shop/letters.py" in outcomes[1]["failures"][-1]["traceback"]
+        assert [one["message_id"] for one in stored[f"reports-{era} of a task"]] == ["later"]
+
+
 def splits_as_meant(given: Facts, stored: Facts, used: Facts) -> None:
     owed = [
         "ann-2",
@@ -543,6 +558,7 @@ async def live(site: Site, era: str, given: Facts) -> None:
         given["splits"] |= await split(db, era)
         await superseded(db, era)
         await stops(db, era)
+        await reports(db, era)
         await forwarded(db, site, era)
         await delayed(db, era)
         given["secrets"][era] = await webhooks(db, site, era)
@@ -1186,6 +1202,30 @@ async def stops(db: Client, era: str) -> None:
                 assert await event.wait_for_stop(PATIENCE)
                 if name == "finished":
                     await event.ack()
+
+
+async def reports(db: Client, era: str) -> None:
+    """A group with `history`, whose named jobs fail once and then report each kind of end."""
+    topic = f"reports-{era}"
+    await db.create_topic(topic, dedup_window_ms=WINDOW_MS)
+    await db.create_group(topic, "clerk")
+    await db.update_group(topic, "clerk", history=True)
+    await db.publish(topic, "", message_id="later", at=FAR_MS, meta={"task": "shop.sum"})
+    await db.publish(topic, "", message_id="other", at=FAR_MS, meta={"task": "shop.mail"})
+    scope: Facts = {}
+    exec(FAILING, scope)
+    async with db.consume(topic, group="clerk", mode="shared") as deliveries:
+        for name in data.REPORTED:
+            await db.publish(topic, name, message_id=name, meta={"task": "shop.sum"})
+            await (await anext(deliveries)).nack(0)
+            error = None if name == "succeeded" else scope["error"]
+            (await anext(deliveries)).report(name, error=error)
+
+    async def has_ended() -> bool:
+        outcome = (await db.story(topic, data.REPORTED[-1])).of("clerk")
+        return len(outcome.attempts) == 2
+
+    await until(has_ended)
 
 
 async def packed(db: Client, site: Site) -> None:

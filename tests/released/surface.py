@@ -51,9 +51,7 @@ HANDED_OUT = re.compile(
 )
 #: Without an underscore, but only the library can call them.
 PLUMBING = re.compile(
-    r"client\.Subscription\.(n?ack(_soon)?|extend|finish|next_slices|release|transact|supervised)"
-    r"|client\.Subscription\.(interrupt|interruptions|connected|claim|ack_if_leased|await_stops)"
-    r"|client\.CancelPeriod\.include"
+    r"client\.Subscription\.connected|client\.CancelPeriod\.include"
     r"|client\.Sent\.settle|client\.BufferedPublisher\.finish|wire\.EventBatch\.(has_targeted|blanked)"
 )
 PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|a?next|await|len|getitem)__")
@@ -111,7 +109,10 @@ COMMANDS = {
         topic split r --partitions 4 --no-wait; topic split r --cancel; backup resume;
         cluster init n1={spare} --workers auto --racks a --out {folder}/machines;
         group events films g --state running; pending cancel films a --running; get films a;
-        pending cancel films --all --running --yes""",
+        pending cancel films --all --running --yes; topic create r --exist-ok; topic list --sizes;
+        group update q g --set history=true; publish q x --after 1d --meta task=sum;
+        pending list q --task sum; pending count q --task sum; pending cancel q --task sum --yes;
+        dlq list letters --task sum --reason busy --since 2026-01-01T00:00Z""",
     "secure": """
         auth role put r read:calls; auth role list; auth user create u --grant publish:* --role r;
         auth user create c --certificate c.example; auth user update u --publish-rate 5;
