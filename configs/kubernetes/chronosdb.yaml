@@ -77,7 +77,7 @@ spec:
       containers:
         - name: node
           # Replace with the image that you built and pushed.
-          image: localhost/chronosdb:0.10.0
+          image: localhost/chronosdb:0.11.0
           args: [--config, /etc/chronosdb/$(POD_NAME).toml, --log-format, json]
           env:
             - name: POD_NAME
