@@ -57,7 +57,8 @@ def pages() -> dict[Path, str]:
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (
             f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"
-            " pages`. [Performance](../performance.md) explains the method and the columns.\n\n"
+            " pages`. See [the method](../performance.md#method) and"
+            " [the columns](../../bench/README.md#reading-the-tables).\n\n"
             + markdown(records[section])
         )
     return texts

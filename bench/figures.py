@@ -67,7 +67,7 @@ README_ROWS: Final = (
         "sustained",
         "{events/s}/s",
     ),
-    _stored("restart after `kill -9`", "{restart s} s"),
+    Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
     Row(
         "Failover: from `kill -9` of the leader to the next acked publish",
         "bench",
@@ -77,13 +77,16 @@ README_ROWS: Final = (
         None,
     ),
 )
+_DAY_ROWS: Final = tuple(
+    _day(f"{case}: {figure.replace('late', 'lateness')}", case, figure)
+    for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
+    for figure in ("publish p50", "publish p99", "late p99")
+)
+
+#: A figure that the README has is not repeated.
 PERFORMANCE_ROWS: Final = (
-    *(
-        _day(f"{case}: {figure.replace('late', 'lateness')}", case, figure)
-        for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
-        for figure in ("publish p50", "publish p99", "late p99")
-    ),
-    Row("100,000 events due at once: all received after", "peers", "burst", "{last ms} ms"),
+    *(row for row in _DAY_ROWS if all(row[1:] != other[1:] for other in README_ROWS)),
+    _stored("restart after `kill -9`", "{restart s} s"),
     _stored("count those of half a year", "{count s} s"),
     _stored("slowest request of the dashboard", "{slowest view s} s"),
     _stored("peak own memory while loading", "{fill own MB} MB"),

@@ -78,8 +78,8 @@ def test_the_long_pieces_run_at_a_small_size(tmp_path: Path, command: str, figur
 
 
 @pytest.mark.soak
-def test_the_example_of_the_performance_page_prints_its_columns() -> None:
-    example = next(steps(read("docs/performance.md")))
+def test_the_example_of_the_readme_prints_its_columns() -> None:
+    example = next(steps(read("bench/README.md")))
     arguments = example.body.removeprefix("python -m bench ").split()
     result = CliRunner().invoke(main, arguments)
     assert result.exit_code == 0, result.output
