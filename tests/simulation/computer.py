@@ -47,6 +47,8 @@ class RepairRegion:
     #: The maximum duration of a disk call.
     disk_s: float
     disk_rng: Random
+    #: The share of a core that each node appears to use.
+    cpu_load: float = 0.0
 
 
 @final
@@ -181,6 +183,7 @@ class Computer(Machine):
     def _new_workers(self) -> SteppedThreads:
         workers = SteppedThreads(self._disk_delay_s, self._is_instant)
         workers.has_async_fsync = self._around.disk_rng.random() < 0.5
+        workers.cpu_load = self._around.cpu_load
         workers.stall_s = self._stall_s
         return workers
 

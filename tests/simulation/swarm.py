@@ -129,6 +129,8 @@ class Swarm:
     machines: bool = False
     #: The fraction of batches on which consumers work for seconds, while their leases are renewed.
     long_jobs: float = 0.0
+    #: The share of a core that nodes appear to use. It makes chores rest, and heavy steps queue.
+    cpu_load: float = 0.0
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
@@ -242,6 +244,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         transactions=seed % 4 == 3,
         withdrawals=seed % 7 == 4,
         long_jobs=Random(f"{seed} jobs").choice((0, 0.1, 0.7)),
+        cpu_load=Random(f"{seed} cpu").choice((0.3, 1, 1)) if seed % 20 >= 15 else 0.0,
     )
 
 

@@ -90,6 +90,13 @@ def test_a_node_with_slow_reads_makes_progress(nodes: int, seed: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("nodes", "seed"), [(1, 16), soak(3, 16)])
+def test_heavy_work_ends_beside_a_busy_cpu(nodes: int, seed: int) -> None:
+    assert swarm(seed, nodes, 6).cpu_load
+    assert run(seed, trouble_s=6, nodes=nodes, splits=True).violations == ()
+
+
+@pytest.mark.long
 def test_a_standalone_node_refuses_a_shortened_log() -> None:
     result = run(14, trouble_s=10)
     assert result.violations == ()
@@ -118,7 +125,7 @@ def test_machines_come_and_go(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", soak_after(1, [4, 9, 14]))
+@pytest.mark.parametrize("seed", soak_after(1, [14, 4, 9]))
 def test_topics_get_their_replicas_although_a_founder_starts_late(seed: int) -> None:
     result = run(seed, trouble_s=1, nodes=3, machines=True)
     assert "founder late" in result.faults

@@ -45,6 +45,8 @@ class SteppedThreads:
         #: Returns how long the event loop's next read stalls.
         self.stall_s: Callable[[], float] = float
         self.has_async_fsync = True
+        #: The share of a core that the node appears to use. Its work still takes no time.
+        self.cpu_load = 0.0
         self._killed = False
         self._commit = trio.CancelScope()
         #: The running worker, or None while the event loop runs.
@@ -87,10 +89,10 @@ class SteppedThreads:
             self._commit = report_later(partial(self.run, write), done)
 
     def process_cpu_s(self) -> float:
-        return 0.0
+        return self.loop_cpu_s()
 
     def loop_cpu_s(self) -> float:
-        return 0.0
+        return self.cpu_load * trio.current_time()
 
     def can_start_sync(self) -> bool:
         return self.has_async_fsync

@@ -55,7 +55,7 @@ class World:
         self._clock = clock
         self._clock_rng = self.rng("clocks")
         self._around = RepairRegion(
-            nursery, clock, trace, self.network, swarm.disk_s, self.rng("disk")
+            nursery, clock, trace, self.network, swarm.disk_s, self.rng("disk"), swarm.cpu_load
         )
         self._numbers = count(1)
         self._founders = [self.next_name() for _ in range(swarm.nodes)]
