@@ -16,8 +16,11 @@ from typing import Any, Self
 ROOT = Path(__file__).parents[2]
 TABLES = Path(__file__).parent
 PRODUCT = ("client/", "node/", "raft/", "sched/", "wal/")
-#: A guarantee (I1 to I43) or a section of the design (§n).
-PROMISE = re.compile("I([1-9]|1[0-9]|2[0-9]|3[0-9]|4[0-3])|§[1-9]|§1[01]")
+GUARANTEES = frozenset(
+    re.findall(r"^- \*\*(I\d+),", (ROOT / "docs/guarantees.md").read_text(), re.MULTILINE)
+)
+#: A promise is a guarantee, or else the page of the manual that describes the behavior.
+PROMISES = GUARANTEES | {f"docs/{page.name}" for page in ROOT.glob("docs/*.md")}
 BUDGET_MAX_S = 60
 
 
@@ -32,7 +35,7 @@ class Mutant:
     name: str
     #: A one-sentence description.
     bug: str
-    #: The guarantee that the bug violates.
+    #: The one of `PROMISES` that the bug violates.
     promise: str
     #: The file to patch, relative to the repository root.
     file: str
@@ -54,8 +57,8 @@ class Mutant:
         if row.keys() != known:
             raise TableError(f"{name}: expected the fields {sorted(known)}, got {sorted(row)}")
         mutant = cls(name, **row)
-        if not PROMISE.fullmatch(mutant.promise):
-            raise TableError(f"{name}: {mutant.promise!r} is not a known guarantee")
+        if mutant.promise not in PROMISES:
+            raise TableError(f"{name}: {mutant.promise!r} is not a known guarantee or page")
         if not mutant.file.startswith(PRODUCT):
             raise TableError(f"{name}: {mutant.file} is not a product file")
         if not 0 < mutant.budget_s <= BUDGET_MAX_S:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.table import ROOT, Mutant, TableError, all_mutants
+from tests.mutants.table import GUARANTEES, ROOT, Mutant, TableError, all_mutants
 from tests.mutants.trial import Verdict, copy_of, try_control, try_mutant, verdict_of
 
 MUTANTS = all_mutants()
@@ -22,8 +22,7 @@ def test_each_mutant_applies_to_the_current_source(mutant: Mutant) -> None:
 
 
 def test_every_guarantee_has_a_mutant() -> None:
-    promised = {f"I{n}" for n in range(1, 19)}
-    assert promised - {mutant.promise for mutant in MUTANTS} == set()
+    assert GUARANTEES - {mutant.promise for mutant in MUTANTS} == set()
 
 
 ROW = {
@@ -41,6 +40,7 @@ ROW = {
     ("change", "says"),
     [
         ({"promise": "I99"}, "is not a known guarantee"),
+        ({"promise": "docs/design.md"}, "is not a known guarantee or page"),
         ({"file": "tests/conftest.py"}, "not a product file"),
         ({"file": "wal/chronosdb/wal/logs.py"}, "does not exist"),
         ({"budget_s": 3600}, "budget_s must be"),
