@@ -197,6 +197,22 @@ def test_purge_the_dead_letters_of_one_name(page, site):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("names", "is_linked"), [([None], True), ([None, "mail"], False)])
+def test_unnamed_jobs_have_a_link_only_if_it_lists_no_others(page, site, names, is_linked):
+    topic = f"unnamed-{len(names)}"
+    site.db.create_topic(topic)
+    for name in names:
+        site.db.publish(topic, b"", meta={"task": name} if name else {})
+    with site.db.consume(topic, group="g") as events:
+        for _ in names:
+            next(events).ack()
+    log_in(page, f"jobs?topic={topic}")
+    see(page, "no name")
+    assert bool(page.locator("tr", has_text="no name").get_by_role("link").count()) == is_linked
+    assert page.get_by_role("link", name="mail", exact=True).count() == names.count("mail")
+
+
+@pytest.mark.long
 def test_a_filter_keeps_the_line_break_of_a_name(page, site):
     site.db.create_topic("broken")
     for name in ("x\ny", "xy"):

@@ -1,8 +1,14 @@
 """Short programs in which features meet. The model says what each must do."""
 
-import pytest
+from contextlib import nullcontext
+from dataclasses import replace
 
+import pytest
+from msgspec import structs
+
+from chronosdb.client import Client
 from chronosdb.wire import partition_for
+from tests.spec.audit import Disagreement
 from tests.spec.model import Content, Model, Settings
 from tests.spec.programs import Program, run
 
@@ -234,6 +240,29 @@ def test_an_outcome_and_a_history_are_told_and_erased(ended_as):
     finished = RECEIVE, nack(), AUDIT, RECEIVE, step("ack", group="g", index=0, ended_as=ended_as)
     erased = step("erase", via="native", key="ann"), step("await_erasure")
     check(created, publish(1), *finished, AUDIT, *erased, max_attempts=2)
+
+
+@pytest.mark.parametrize(
+    ("cleanup", "hours", "told", "is_rejected"),
+    [
+        ("compact", 3, None, False),
+        ("compact", 3, "failed", True),
+        ("compact", 1, None, True),
+        ("delete", 3, None, True),
+    ],
+)
+def test_only_an_old_compacted_event_may_lack_its_ending(
+    monkeypatch, cleanup, hours, told, is_rejected
+):
+    async def story(*arguments, tell=Client.story, **options):
+        found = await tell(*arguments, **options)
+        return replace(found, groups=[structs.replace(one, ended_as=told) for one in found.groups])
+
+    monkeypatch.setattr(Client, "story", story)
+    # The id of an event that has just fired is found, however long ago it was published.
+    steps = group(), publish(1, at=hours - 0.5), advance(hours), step("work", group="g"), AUDIT
+    with pytest.raises(Disagreement, match="story's ending") if is_rejected else nullcontext():
+        check(*steps, cleanup=cleanup)
 
 
 def test_releasing_an_event_that_another_group_has_given_up():

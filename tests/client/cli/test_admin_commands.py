@@ -221,6 +221,23 @@ def test_dlq_redrive_selects_by_id_group_or_all(chronos, stub: RecordingClient) 
     chronos("dlq redrive orders a", code=Exit.NOT_FOUND)
 
 
+@pytest.mark.parametrize("command", ["redrive orders a", "purge orders a --yes"])
+@pytest.mark.parametrize(
+    ("filters", "which"),
+    [
+        ("", ""),
+        ("--task mail", " that matches the filters"),
+        ("--group billing", " that matches the filters"),
+    ],
+)
+def test_dlq_does_not_deny_a_letter_that_only_fails_a_filter(
+    chronos, stub: RecordingClient, command: str, filters: str, which: str
+) -> None:
+    stub.letters.clear()
+    error = chronos(f"dlq {command} {filters}", code=Exit.NOT_FOUND).err
+    assert error.endswith(f"has no dead letter a{which}\n")
+
+
 def test_dlq_purge_requires_a_selection(chronos, stub: RecordingClient) -> None:
     chronos("dlq purge orders --before", NOW_MS, "--yes")
     assert stub.calls == [("purge", "orders", {"ids": None, "group": None, "before": NOW_MS})]

@@ -134,6 +134,22 @@ async def test_older_nodes_refuse_a_name(autojump_clock):
 
 
 @pytest.mark.long
+async def test_dead_letters_are_selected_by_name_beside_older_nodes(autojump_clock):
+    async with mixed(autojump_clock, NAMES, level=7) as nodes:
+        await nodes.topic()
+        async with nodes.library() as db:
+            await plan(db, 3)
+            async with db.consume("t", group="g") as events:
+                for _ in range(3):
+                    await (await anext(events)).dead_letter("no")
+            await trio.sleep(5)
+            assert await listed(db.dlq.list("t", task="bill")) == ["e1"]
+            assert await db.dlq.purge("t", ids=["e0"], task="bill") == 0
+            assert await db.dlq.purge("t", task="mail") == 1
+            assert await listed(db.dlq.list("t")) == ["e1", "e2"]
+
+
+@pytest.mark.long
 @everywhere
 async def test_http_selects_by_name(autojump_clock, start):
     async with start(autojump_clock) as (api, _):
