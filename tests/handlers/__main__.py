@@ -108,10 +108,9 @@ def _report_judged(by_kind):
         REPEATS + ", ".join(f"{one.removeprefix(REPEATS)} {total.pop(one):,}" for one in reasons)
     )
     click.echo("cases judged: " + ", ".join(f"{name} {n:,}" for name, n in sorted(total.items())))
-    # In the other kinds, leaders change for most of the time.
-    lenient = too_lenient([*by_kind.get("node", ()), *by_kind.get("busy", ())])
-    for name in lenient:
-        click.echo(f"BROKEN: {name} has judged too few starts: narrow its excuses")
+    lenient = too_lenient(by_kind)
+    for name, kind in lenient:
+        click.echo(f"BROKEN: {name} has judged too few starts in {kind}: narrow its excuses")
     return lenient
 
 

@@ -81,10 +81,11 @@ def without_slots(data):
 class Connections:
     """Opens the connections of one client, each with the same round trip."""
 
-    def __init__(self, world, latency_s, sent_s=None):
+    def __init__(self, world, latency_s, sent_s=None, relays=None):
         self._world = world
         self._latency_s = 0 if world.stage.adds_latency else latency_s
         self._sent_s = [] if sent_s is None else sent_s
+        self._relays = [] if relays is None else relays
         self._streams = []
         self._uncounted_s = 0.0
         self._is_balanced = False
@@ -135,5 +136,8 @@ class Connections:
         machines = parse_addresses(stage.addresses) if host == _BALANCER else ()
         for _ in machines:
             with suppress(OSError), trio.move_on_after(_BALANCER_S):
-                return await stage.dial(*machines[next(self._turns) % len(machines)])
+                number = next(self._turns) % len(machines)
+                stream = await stage.dial(*machines[number])
+                self._relays.append((trio.current_time(), number))
+                return stream
         raise OSError(f"cannot reach {host}")

@@ -65,7 +65,9 @@ class InProcess:
         self.life = Life(group, plan)
         self.joined = trio.Event()
         self._world = world
-        self.connections = Connections(world, world.program.latency_s, self.life.sent_s)
+        self.connections = Connections(
+            world, world.program.latency_s, self.life.sent_s, self.life.relays
+        )
         self._process = Process()
         self._scope = trio.CancelScope()
         self._stalled_until_s = 0.0
@@ -432,9 +434,12 @@ class PullProcess(InProcess):
         path = f"/topics/{self._world.program.topic}/groups/{self.life.group.name}/{verb}"
         while True:
             turn = self._turn
+            number = turn % len(stage.machines)
+            if not self.life.relays or self.life.relays[-1][1] != number:
+                self.life.relays.append((trio.current_time(), number))
             with trio.move_on_after(within_s) as scope, suppress(OSError):
                 await trio.sleep(self._world.program.latency_s)
-                response = await stage.machines[turn % len(stage.machines)].post(path, fields)
+                response = await stage.machines[number].post(path, fields)
                 # After a freeze, a response can be read past its deadline, and its leases be over.
                 if response.status_code < 500 and trio.current_time() < scope.deadline:
                     assert response.status_code in {200, 204, 409}, response.text

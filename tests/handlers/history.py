@@ -10,6 +10,11 @@ from typing import NamedTuple
 from tests.handlers.programs import Consumer, Group, Job
 from tests.support.reasons import Reason
 
+#: In `History.terms`: the role of the Raft leader.
+CONTROLLER = "controller"
+#: How often the leaders are looked up.
+LOOK_S = 0.02
+
 
 class Finding(NamedTuple):
     """A broken rule."""
@@ -40,6 +45,8 @@ class Life:
     evicted_s: list[float] = field(default_factory=list)
     #: When it sent something to a node.
     sent_s: list[float] = field(default_factory=list)
+    #: When it turned to a machine that relays its requests, with that machine's number.
+    relays: list[tuple[float, int]] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -113,6 +120,16 @@ class Reading(NamedTuple):
     value: object
 
 
+class Term(NamedTuple):
+    """The time for which a node leads, which ends with the next term."""
+
+    begin_s: float
+    #: Empty, with the machine None, while nobody leads.
+    node: str
+    machine: int | None
+    epoch: int
+
+
 @dataclass
 class History:
     lives: list[Life] = field(default_factory=list)
@@ -126,6 +143,8 @@ class History:
     limits: dict[tuple[str, str], list[list[float]]] = field(default_factory=dict)
     #: Each machine's number, with a period in which it was stopped or disturbed.
     outages: list[list[float]] = field(default_factory=list)
+    #: The terms of `CONTROLLER`, and of each (topic, partition). Only simulated clusters have them.
+    terms: dict[object, list[Term]] = field(default_factory=dict)
     #: Each restore: when its backup began, and when the restore began and ended.
     restores: list[list[float]] = field(default_factory=list)
     #: What nodes and workers have logged about repeats.

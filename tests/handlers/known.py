@@ -16,7 +16,13 @@ class Known(NamedTuple):
     tags: tuple[str, ...] = ()
 
 
-KNOWN: tuple[Known, ...] = ()
+KNOWN: tuple[Known, ...] = (
+    Known(  # As in twin:123005.
+        "a Celery worker that has ended a long task starts one less urgent task first",
+        ("urgent_events_go_first",),
+        ("celery", "only right after a long job"),
+    ),
+)
 
 
 def known_as(finding):

@@ -50,7 +50,7 @@ def run_virtual(program):
 
     async def main():
         async with virtual_stage(program, clock) as stage:
-            return await play(program, stage)
+            return replace(await play(program, stage), terms=dict(stage.leaders.terms))
 
     # Garbage collection would run finalizers at times that depend on earlier runs.
     gc.collect()

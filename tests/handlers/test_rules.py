@@ -14,9 +14,11 @@ from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.common.arguments import MODES
 from chronosdb.node.frontends.http.routes import ENDPOINTS
+from chronosdb.wire import partition_for
 from tests.handlers import coverage, pairs, twin
 from tests.handlers.generator import KINDS, generate
-from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span
+from tests.handlers.history import Call, Change, History, Life, Publish, Reading, Span, Term
+from tests.handlers.known import known_as
 from tests.handlers.programs import TIMER_S, Consumer, Group, Job, Program
 from tests.handlers.rules import STARTS, judge, repeats, starts, too_lenient, topic, waiting
 from tests.handlers.steps import ALL_STEPS
@@ -160,11 +162,18 @@ def test_a_start_in_an_excuse_does_not_count_as_judged(start_s, count):
 
 
 @pytest.mark.parametrize(
-    ("programs", "judged", "rules"), [(20, 69, ["no_overtaking"]), (20, 71, []), (19, 0, [])]
+    ("kind", "programs", "judged", "fails"),
+    [
+        ("node", 20, 69, True),
+        ("node", 20, 71, False),
+        ("node", 19, 0, False),
+        ("cluster", 20, 66, True),
+        ("cluster", 20, 67, False),
+    ],
 )
-def test_a_campaign_must_judge_most_starts_unless_it_is_small(programs, judged, rules):
+def test_a_campaign_must_judge_most_starts_unless_it_is_small(kind, programs, judged, fails):
     counts = Counter({STARTS: 100, "no_idle_capacity": 100, "no_overtaking": judged})
-    assert too_lenient([counts] * programs) == rules
+    assert too_lenient({kind: [counts] * programs}) == [("no_overtaking", kind)] * fails
 
 
 def test_celery_workers_that_prefetch_must_not_leave_a_slot_idle():
@@ -792,3 +801,90 @@ def test_a_slow_node_excuses_no_repeat():
     assert "no_needless_repeat" in broken(
         *case([(A, 0), (A, 9)], spans=[Span("slow_down", (), 0, 30)])
     )
+
+
+def waits_on_a_cluster(
+    start_s, leaders, outages=(), *, relay=None, before=(), left_s=inf, **fields
+):
+    """Tell whether it is a finding that a job, due at 1 s, starts at `start_s` beside a free worker.
+
+    `leaders` has the beginning and the machine of each term of the job's partition. Machine 2 leads
+    the other partition. `before` has further starts, of jobs that are published at 4 s.
+    """
+    program, history = case([*before, (B, start_s)], outages=list(outages), **fields)
+    for job, publish in history.publishes.items():
+        publish.called_s = publish.acked_s = 1 if job is B else 4
+    own = partition_for(b"a", b"", 2)
+    terms = [Term(at_s, "" if n is None else f"m{n}", n, 1) for at_s, n in leaders]
+    history.terms = {("t", own): terms, ("t", 1 - own): [Term(0, "m2", 2, 1)]}
+    history.lives[-1].left_s = left_s
+    history.lives[0].relays = [] if relay is None else [(0, relay)]
+    program = replace(program, machines=(1, 1, 1), partitions=2, settings={})
+    return "no_idle_capacity" in broken(program, history)
+
+
+_STAYS = [(0, 0)]
+_FAILS_OVER = [(0, 0), (4, 1)]
+
+
+@pytest.mark.parametrize(
+    ("leaders", "outages", "excused_s"),
+    [
+        pytest.param(_STAYS, [(1, 1, 9)], 1, id="a follower is out"),
+        pytest.param(_STAYS, [(2, 1, 9)], 1, id="another partition's leader is out"),
+        pytest.param(_STAYS, [(0, 1, 3)], 5, id="the leader returns"),
+        pytest.param(_FAILS_OVER, [(0, 1, 30)], 6, id="the leader is replaced"),
+        pytest.param([(0, 0), (2, None), (5, 1)], [(0, 1, 30)], 7, id="nobody leads for a while"),
+        pytest.param(_STAYS, [(0, 1, 60)], 16, id="no failover comes"),
+        pytest.param(_STAYS, [(1, 1, 4), (2, 1, 30)], 7, id="a majority returns"),
+    ],
+)
+def test_an_outage_excuses_only_the_partitions_that_it_stops(leaders, outages, excused_s):
+    assert not waits_on_a_cluster(excused_s + 0.9, leaders, outages)
+    assert waits_on_a_cluster(excused_s + 1.1, leaders, outages)
+
+
+@pytest.mark.parametrize(("start_s", "is_broken"), [(2.9, False), (3.1, True)])
+def test_a_transfer_excuses_only_its_moment(start_s, is_broken):
+    spans = [Span("transfer", (0,), 1, 2)]
+    assert waits_on_a_cluster(start_s, [(0, 0), (2, 1)], spans=spans) == is_broken
+
+
+@pytest.mark.parametrize(("key", "is_broken"), [("a", True), ("d", False)])
+def test_a_failover_is_over_once_its_partition_delivers(key, is_broken):
+    assert (partition_for(key.encode(), b"", 2) == partition_for(b"a", b"", 2)) == is_broken
+    before = [(Job(f"{key}.7", key, 0), 4.1)]
+    assert waits_on_a_cluster(6, _FAILS_OVER, [(0, 1, 30)], before=before) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("step", "start_s", "is_broken"),
+    [("kill", 11.9, False), ("kill", 12.1, True), ("restart", 7.1, True)],
+)
+def test_only_a_crash_withholds_what_a_pull_may_hold(step, start_s, is_broken):
+    fields = {"kind": "pull", "spans": [Span(step, (0,), 1, 30)]}
+    assert waits_on_a_cluster(start_s, _FAILS_OVER, [(0, 1, 30)], **fields) == is_broken
+
+
+@pytest.mark.parametrize(("start_s", "is_broken"), [(4, True), (7.9, False), (8.1, True)])
+def test_a_worker_that_has_gone_excuses_only_the_jobs_that_wait_out_the_grace(start_s, is_broken):
+    fields = {"spans": [Span("transfer", (0,), 1, 2)], "workers": 2, "left_s": 1.9}
+    assert waits_on_a_cluster(start_s, [(0, 0), (2, 1)], **fields) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("relay", "start_s", "is_broken"), [(1, 5.9, False), (1, 6.1, True), (2, 2.1, True)]
+)
+def test_an_outage_excuses_the_consumers_that_its_machine_relays(relay, start_s, is_broken):
+    assert waits_on_a_cluster(start_s, _STAYS, [(1, 1, 3)], relay=relay) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("kind", "later", "is_known"), [("celery", 1, True), ("celery", 2, False), ("async", 1, False)]
+)
+def test_celery_is_known_to_start_one_less_urgent_task_after_a_long_one(kind, later, is_known):
+    passing = [(job, 9.11 + at_s) for job, at_s in FLOOD[1 : 1 + later]]
+    starts = [(FLOOD[0][0], 0.1), (_LONG, 0.3), *passing]
+    program, history = with_priorities(*case([*starts, (_URGENT, 10)], kind=kind))
+    [finding] = [one for one in judge(program, history) if one.rule == "urgent_events_go_first"]
+    assert bool(known_as(finding)) == is_known

@@ -11,8 +11,9 @@ from tests.handlers.rules.conditions import Conditions, GroupView
 TIMED = frozenset(rule.__name__ for rule in (*waiting.RULES, *topic.TIMED_RULES))
 #: In `History.judged`: the first starts in groups with workers.
 STARTS = "starts"
-#: The least share of those that a rule on waiting must judge, in a campaign of so many programs.
-_SHARE = 0.7
+#: The least share of those that a rule on waiting must judge, in a campaign with so many programs
+#: of these kinds. In the other kinds, nearly everything happens in an outage or on real processes.
+_SHARES = {("node", "busy"): 0.7, ("cluster",): 2 / 3}
 _PROGRAMS = 20
 
 
@@ -31,11 +32,17 @@ def judge(program, history):
     return findings
 
 
-def too_lenient(counts):
-    """Return the rules on waiting that have judged too few starts, given each program's counts."""
-    if len(counts) < _PROGRAMS:
-        return []
-    return [name for name, share in shares(counts).items() if share < _SHARE]
+def too_lenient(by_kind):
+    """Return the rules on waiting that have judged too few starts, each with the kind of program.
+
+    `by_kind` has each program's counts.
+    """
+    found = []
+    for kinds, least in _SHARES.items():
+        counts = [one for kind in kinds for one in by_kind.get(kind, ())]
+        if len(counts) >= _PROGRAMS:
+            found += [(name, kinds[0]) for name, share in shares(counts).items() if share < least]
+    return found
 
 
 def shares(counts):

@@ -75,21 +75,21 @@ class Conditions:
         # The step learns of a phase by asking, so it may miss a short one before the end.
         late_s = POLL_S + 2 * self.program.producer_latency_s + self.slack_s
         found = []
-        for span in self._split_spans:
+        for span in self.split_spans:
             times = [at_s for phase, at_s in span.phases.items() if phase not in {"copying", "end"}]
             edges = pairwise([*times, span.end_s, span.end_s])
             found += [(a - late_s, min(b, a + _SPLIT_S)) for a, b in edges]
         return found
 
     @cached_property
-    def _split_spans(self):
+    def split_spans(self):
         return [
             one for one in self.history.spans if one.name == "split" and one.outcome != "skipped"
         ]
 
     def partitions_by(self, time_s):
         """Return a multiple of each number of partitions that the topic has had until a time."""
-        factors = (one.arguments[0] for one in self._split_spans if one.begin_s <= time_s)
+        factors = (one.arguments[0] for one in self.split_spans if one.begin_s <= time_s)
         return self.program.partitions * prod(factors)
 
     def _without_majority(self):

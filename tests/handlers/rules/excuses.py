@@ -14,11 +14,10 @@ from chronosdb.wire import partition_for
 from tests.handlers.periods import at_least, overlap, union, widened, without
 from tests.handlers.programs import OVER_HTTP, TIMER_S
 from tests.handlers.rules.conditions import GRACE_S
+from tests.handlers.rules.failovers import BACKOFF_S, failovers
 
 #: How long an event may wait in the wrong place before it moves to a free worker.
 MOVE_S = 1.0
-#: The longest time between a client's attempts to connect.
-_BACKOFF_S = 2.0
 #: A webhook calls at least this often after a timeout, and so many answers restore its concurrency.
 _PROBE_S = 30.0
 _ANSWERS = 60
@@ -40,7 +39,7 @@ def excused(view, job):
     is_held = view.group.mode == "ordered" or view.limited("concurrency")
     start_s = inf if is_held else view.first_start_s(job)
     silences = [(a, b) for a, b, lost_s in _silences(view) if lost_s <= start_s]
-    return [*_standstills(view), *_recoveries(view, job), *silences]
+    return [*_standstills(view), *_recoveries(view, job, start_s), *silences]
 
 
 @lru_cache(maxsize=1)
@@ -66,18 +65,18 @@ def _queue_of(view, job):
     return job.is_side, _partition(job.key, view.around.partitions_by(inf))
 
 
-def _recoveries(view, job):
+def _recoveries(view, job, start_s):
     """Return when a job's leader was away or changing.
 
     A single node has no failover, and has recovered once a job of the partition starts. But a job
     that it may have sent waits out the grace period, unless every worker reports what it holds.
     """
     if not _is_simple(view):
-        return view.around.unsettled
+        return failovers(view, job, start_s) if view.history.terms else view.around.unsettled
     absent = [*view.stalls, *((one.left_s, one.left_s + GRACE_S) for one in view.lives)]
     found = []
     for begin_s, end_s in [*view.around.outages, *view.around.restores]:
-        until_s = end_s + _BACKOFF_S + GRACE_S
+        until_s = end_s + BACKOFF_S + GRACE_S
         is_mute = view.group.kinds & set(OVER_HTTP) or overlap(absent, begin_s, until_s)
         if not (is_mute and view.history.publishes[job].called_s < end_s):
             until_s = min(until_s, _next_start_s(view, _queue_of(view, job), end_s))
@@ -229,7 +228,7 @@ def free_periods(view, life):
     running = [(one.start_s, one.end_s) for one in own]
     holes = [*at_least(life.plan.concurrency, running), *life.stalls, *_isolating(view, own)]
     holes += (
-        widened([*view.around.outages, *view.around.restores], _BACKOFF_S)
+        widened([*view.around.outages, *view.around.restores], BACKOFF_S)
         if _is_simple(view)
         else []
     )

@@ -265,14 +265,31 @@ def urgent_events_go_first(view):
     kept = _KeptByFrozen(view)
     for job, begin_s, end_s in (one for one in _waits(view) if not program.is_less_urgent(one.job)):
         since_s = begin_s + view.around.transit_s  # No worker can know of the job before.
-        starts = [
-            one.start_s
+        calls = [
+            one
             for one in passing
             if since_s < one.start_s < end_s and _may_run(view, job, one.life)
         ]
-        is_long = starts and starts[-1] - starts[0] > _PASSED_S + view.around.slack_s
-        if is_long and not kept.excuses(job, starts[0], starts[-1]):
-            yield _passed(view, job, starts, "less urgent")
+        starts = [one.start_s for one in calls]
+        if _pass_for_long(view, calls) and not kept.excuses(job, starts[0], starts[-1]):
+            others = [one for one in calls if not _follows_long_job(view, one)]
+            tags = [] if _pass_for_long(view, others) else ["only right after a long job"]
+            yield *_passed(view, job, starts, "less urgent"), *tags
+
+
+def _pass_for_long(view, calls):
+    return calls and calls[-1].start_s - calls[0].start_s > _PASSED_S + view.around.slack_s
+
+
+def _follows_long_job(view, call):
+    """Tell whether a call is the one that took the slot of a long job that had just ended."""
+    own = [one for one in view.calls if one.life is call.life]
+    return any(
+        call is next((one for one in own if one.start_s >= long.end_s), None)
+        for long in own
+        if long.end_s - long.start_s > _PASSED_S
+        if long.end_s <= call.start_s <= long.end_s + view.around.transit_s
+    )
 
 
 def _passed(view, job, starts, what):

@@ -19,6 +19,7 @@ from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.network import AnyioStream
 from chronosdb.testing.random_source import Random
+from tests.handlers.stages.leaders import LeaderWatch
 from tests.simulation.computer import Computer, RepairRegion
 from tests.simulation.leaping_clock import call_at
 from tests.simulation.network import Network
@@ -275,6 +276,7 @@ class VirtualStage:
         self.network = _Network(self.trace, Random(f"{program.seed} network"))
         #: Logs a broken rule. The world sets it.
         self.report = None
+        self.leaders = LeaderWatch(self)
         self._program = program
         self._nursery = nursery
         self._supervising = []
@@ -284,6 +286,11 @@ class VirtualStage:
     @property
     def addresses(self):
         return ",".join(f"{one.name}:9000" for one in self.machines)
+
+    def number_of(self, node):
+        """Return the number of a node's machine, or None if that has been replaced."""
+        name = node.partition(".")[0]
+        return next((number for number, one in enumerate(self.machines) if one.name == name), None)
 
     def ms_at(self, time_s):
         """Return the true time of day."""
@@ -381,6 +388,7 @@ class VirtualStage:
         for scope in self._supervising:
             scope.cancel()
         self.every_machine = []
+        self.leaders.begin_again()
 
     async def _on_all(self, method, machines=None):
         async with trio.open_nursery() as nursery:
@@ -406,6 +414,8 @@ async def virtual_stage(program, clock):
     async with trio.open_nursery() as nursery:
         stage = VirtualStage(program, clock, nursery)
         logging.getLogger("chronosdb").addHandler(errors := _NodeErrors(stage))
+        if program.is_cluster:
+            trio.lowlevel.add_instrument(stage.leaders)
         try:
             yield stage
         finally:

@@ -1,0 +1,159 @@
+"""When a fault or a move on a simulated cluster may keep one partition's jobs from one group.
+
+A fault matters only if it strikes the partition's leader, a majority, or a machine that relays one
+of the group's consumers. No excuse reaches beyond `Conditions.unsettled`, so a failover that takes
+longer than that is still a finding.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from math import inf
+from typing import NamedTuple
+
+from chronosdb.wire import partition_for
+from tests.handlers.history import CONTROLLER
+from tests.handlers.periods import at_least, common, overlap, union, widened
+from tests.handlers.programs import OVER_HTTP
+from tests.handlers.rules.conditions import GRACE_S
+
+#: The longest time between a client's attempts to connect.
+BACKOFF_S = 2.0
+#: A machine that has returned counts for a majority within this time.
+_REJOIN_S = 1.0
+#: A leader that hands over stops delivering at most this long before its successor is elected.
+_STEP_DOWN_S = 0.5
+
+
+class _Break(NamedTuple):
+    """A period in which a partition could not deliver to some of a group's consumers."""
+
+    begin_s: float
+    end_s: float
+    #: By when the consumers had found the leader again.
+    resumed_s: float
+    #: The earliest and the latest end of a lease grace that waits for a mute consumer, if one does.
+    grace: tuple[float, float] | None
+
+
+def failovers(view, job, start_s):
+    """Return the periods in which a job may wait for a leader, or for consumers to find that.
+
+    A job was not withheld if it was published after a break, or if `start_s` is before the earliest
+    end of the lease grace.
+    """
+    called_s = view.history.publishes[job].called_s
+    found = []
+    for place, period in _places(view, job.key, job.is_side):
+        for one in _breaks(view, place):
+            if overlap([period], one.begin_s, one.end_s):
+                is_withheld = one.grace and called_s < one.end_s and one.grace[0] <= start_s
+                found.append((one.begin_s, one.grace[1] if is_withheld else one.resumed_s))
+    return common(union(found), view.around.unsettled)
+
+
+@lru_cache(maxsize=4096)
+def _places(view, key, is_side):
+    """Return each (topic, partition) that a key's jobs may be in, with the period of that."""
+    program = view.program
+    if is_side:
+        return [((program.side_topic, 0), (0, inf))]
+    count = program.partitions
+    found = []
+    begin_s = 0
+    for span in view.around.split_spans:
+        # A restore can undo a split, and one that has failed leaves the count as it was.
+        is_final = span.outcome == "done" and not view.around.restores
+        found.append((count, (begin_s, span.end_s if is_final else inf)))
+        count *= span.arguments[0]
+        begin_s = span.begin_s
+    found.append((count, (begin_s, inf)))
+    return [((program.topic, partition_for(key.encode(), b"", n)), at) for n, at in found]
+
+
+@lru_cache(maxsize=64)
+def _breaks(view, place):
+    terms = [pair for role in _roles(view, place) for pair in _terms(view.history, role)]
+    relayed = list(_relay_outages(view))
+    faults = [*relayed, *_without_majority(view.history), *view.around.restores]
+    crashes = [*view.around.restores]
+    for term, end_s in terms:
+        outages = _outages(view.history, term.machine, term.begin_s, end_s)
+        faults += outages if term.node else [(term.begin_s, end_s)]
+        crashes += [one for one in outages if not _is_orderly(view.history, term.machine, one)]
+    # After a crash of the leader or of its relay, nobody knows which jobs an HTTP client holds.
+    unknown = [*crashes, *relayed] if view.group.kinds & set(OVER_HTTP) else []
+    found = []
+    for begin_s, end_s in union(faults):
+        resumed_s = min(end_s + BACKOFF_S, _next_new_start_s(view, place, begin_s, end_s))
+        grace = _grace(view, begin_s, end_s + BACKOFF_S, overlap(unknown, begin_s, end_s))
+        found.append(_Break(begin_s, end_s, resumed_s, grace))
+    # An orderly change of leader takes no time, and holds up only the jobs of mute consumers.
+    for at_s in (term.begin_s for term, _ in terms):
+        begin_s = at_s - _STEP_DOWN_S
+        found.append(_Break(begin_s, at_s, at_s, _grace(view, begin_s, at_s, is_mute=False)))
+    return found
+
+
+def _grace(view, begin_s, end_s, is_mute):
+    """Return `_Break.grace` for a grace that begins in a period. Frozen and gone consumers are mute."""
+    latest_s = end_s + GRACE_S
+    deadline_s = begin_s + min(GRACE_S, view.program.ack_timeout_s)
+    gone = [(one.left_s, one.left_s + GRACE_S) for one in view.lives]
+    ends_s = [deadline_s] * (is_mute or overlap(gone, begin_s, end_s))
+    ends_s += [min(b, deadline_s) for a, b in view.stalls if overlap([(a, b)], begin_s, end_s)]
+    return (min(ends_s), latest_s) if ends_s else None
+
+
+def _roles(view, place):
+    """Yield the roles whose holders a group needs for the jobs of one partition."""
+    yield place
+    if view.limited("rate", "concurrency"):  # This partition's leader shares out the limits.
+        yield place[0], 0
+    if view.group.mode == "ordered":  # It assigns the partitions.
+        yield CONTROLLER
+
+
+def _next_new_start_s(view, place, begin_s, end_s):
+    """Return when a partition's first job started after a break, that no buffer held before it."""
+    for call in view.calls:
+        job = call.job
+        if call.start_s > end_s and view.history.publishes[job].called_s > begin_s:
+            places = _places(view, job.key, job.is_side)
+            if {one for one, period in places if overlap([period], end_s, end_s)} == {place}:
+                return call.start_s
+    return inf
+
+
+def _is_orderly(history, machine, outage):
+    """Tell whether a machine's outage began with a stop that lets it hand its partitions over."""
+    stops = (one for one in history.spans if one.name in {"restart", "change_workers"})
+    return any((one.arguments[0], one.begin_s) == (machine, outage[0]) for one in stops)
+
+
+def _without_majority(history):
+    machines = {number for number, *_ in history.outages}
+    out = (union(widened(_outages(history, one, 0, inf), _REJOIN_S)) for one in machines)
+    return at_least(2, [period for own in out for period in own])
+
+
+def _relay_outages(view):
+    """Yield when a consumer of the group depended on a machine that was out."""
+    for life in view.lives:
+        for (begin_s, number), end_s in _with_ends(life.relays):
+            yield from _outages(view.history, number, begin_s, min(end_s, life.left_s))
+
+
+def _terms(history, role):
+    return _with_ends(history.terms.get(role, []))
+
+
+def _with_ends(rows):
+    """Pair each row, whose first field is its beginning, with the beginning of the next."""
+    return zip(rows, [*(row[0] for row in rows[1:]), inf], strict=False)
+
+
+def _outages(history, machine, begin_s, end_s):
+    """Return the parts of a period in which a machine was out."""
+    own = [(a, b) for number, a, b in history.outages if number == machine]
+    return [(max(a, begin_s), min(b, end_s)) for a, b in own if max(a, begin_s) < min(b, end_s)]
