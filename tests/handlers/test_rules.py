@@ -833,6 +833,7 @@ _FAILS_OVER = [(0, 0), (4, 1)]
         pytest.param(_STAYS, [(1, 1, 9)], 1, id="a follower is out"),
         pytest.param(_STAYS, [(2, 1, 9)], 1, id="another partition's leader is out"),
         pytest.param(_STAYS, [(0, 1, 3)], 5, id="the leader returns"),
+        pytest.param(_STAYS, [(0, 1, 1.5)], 2, id="the leader returns at once"),
         pytest.param(_FAILS_OVER, [(0, 1, 30)], 6, id="the leader is replaced"),
         pytest.param([(0, 0), (2, None), (5, 1)], [(0, 1, 30)], 7, id="nobody leads for a while"),
         pytest.param(_STAYS, [(0, 1, 60)], 16, id="no failover comes"),
@@ -848,6 +849,12 @@ def test_an_outage_excuses_only_the_partitions_that_it_stops(leaders, outages, e
 def test_a_transfer_excuses_only_its_moment(start_s, is_broken):
     spans = [Span("transfer", (0,), 1, 2)]
     assert waits_on_a_cluster(start_s, [(0, 0), (2, 1)], spans=spans) == is_broken
+
+
+@pytest.mark.parametrize(("start_s", "is_broken"), [(4.4, False), (4.6, True)])
+def test_a_transfer_briefly_takes_a_groups_limit(start_s, is_broken):
+    fields = {"spans": [Span("transfer", (0,), 1, 2)], "limits": {"concurrency": 5}}
+    assert waits_on_a_cluster(start_s, [(0, 0), (2, 1)], **fields) == is_broken
 
 
 @pytest.mark.parametrize(("key", "is_broken"), [("a", True), ("d", False)])

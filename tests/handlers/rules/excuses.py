@@ -14,7 +14,7 @@ from chronosdb.wire import partition_for
 from tests.handlers.periods import at_least, overlap, union, widened, without
 from tests.handlers.programs import OVER_HTTP, TIMER_S
 from tests.handlers.rules.conditions import GRACE_S
-from tests.handlers.rules.failovers import BACKOFF_S, failovers
+from tests.handlers.rules.failovers import BACKOFF_S, TAKEOVER_S, failovers
 
 #: How long an event may wait in the wrong place before it moves to a free worker.
 MOVE_S = 1.0
@@ -24,8 +24,6 @@ _ANSWERS = 60
 #: The node's default `reconnect_grace`.
 _RECONNECT_S = 0.5
 _MOVED_S = 1.5
-#: A new leader of partition 0 grants no rate for this long, until the former shares have expired.
-_TAKEOVER_S = 1.5
 #: An isolated event runs alone for at least this long.
 _ALONE_S = 5.0
 
@@ -140,7 +138,7 @@ def limit_is_reached(view, is_side):
         found += [(max(a, period[0]), min(b, period[1])) for a, b in reached]
     for rate, begin_s, end_s in view.timeline("rate"):
         if rate < inf and sum(view.program.machines) > 1:
-            takeovers = widened(view.around.split_pauses, _TAKEOVER_S)
+            takeovers = widened(view.around.split_pauses, TAKEOVER_S)
             found += [(max(a, begin_s), min(b, end_s)) for a, b in takeovers]
         next_s = -inf
         for call in (one for one in calls if rate < inf and begin_s <= one.start_s <= end_s):

@@ -19,6 +19,8 @@ from tests.handlers.rules.conditions import GRACE_S
 
 #: The longest time between a client's attempts to connect.
 BACKOFF_S = 2.0
+#: A new leader of partition 0 grants no rate for this long, until the former shares have expired.
+TAKEOVER_S = 1.5
 #: A machine that has returned counts for a majority within this time.
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
@@ -85,14 +87,27 @@ def _breaks(view, place):
     unknown = [*crashes, *relayed] if view.group.kinds & set(OVER_HTTP) else []
     found = []
     for begin_s, end_s in union(faults):
-        resumed_s = min(end_s + BACKOFF_S, _next_new_start_s(view, place, begin_s, end_s))
-        grace = _grace(view, begin_s, end_s + BACKOFF_S, overlap(unknown, begin_s, end_s))
+        # A client's pauses double, so none is longer than its attempts have lasted.
+        found_s = end_s + min(BACKOFF_S, end_s - begin_s)
+        resumed_s = min(found_s, _next_new_start_s(view, place, begin_s, end_s))
+        grace = _grace(view, begin_s, found_s, overlap(unknown, begin_s, end_s))
         found.append(_Break(begin_s, end_s, resumed_s, grace))
     # An orderly change of leader takes no time, and holds up only the jobs of mute consumers.
     for at_s in (term.begin_s for term, _ in terms):
         begin_s = at_s - _STEP_DOWN_S
         found.append(_Break(begin_s, at_s, at_s, _grace(view, begin_s, at_s, is_mute=False)))
-    return found
+    return [*found, *_takeovers(view, place[0])]
+
+
+def _takeovers(view, topic):
+    """Yield when a new leader kept a limited group waiting, until the former shares had expired."""
+    for role, terms in view.history.terms.items():
+        if role != CONTROLLER and role[0] == topic:
+            # The leases of any partition that has moved count twice against a concurrency.
+            limited = view.limited("concurrency", *["rate"] * (role[1] == 0))
+            for at_s in (term.begin_s for term in terms):
+                if overlap(limited, at_s, at_s + TAKEOVER_S):
+                    yield _Break(at_s, at_s, at_s + TAKEOVER_S, None)
 
 
 def _grace(view, begin_s, end_s, is_mute):
@@ -100,9 +115,11 @@ def _grace(view, begin_s, end_s, is_mute):
     latest_s = end_s + GRACE_S
     deadline_s = begin_s + min(GRACE_S, view.program.ack_timeout_s)
     gone = [(one.left_s, one.left_s + GRACE_S) for one in view.lives]
-    ends_s = [deadline_s] * (is_mute or overlap(gone, begin_s, end_s))
-    ends_s += [min(b, deadline_s) for a, b in view.stalls if overlap([(a, b)], begin_s, end_s)]
-    return (min(ends_s), latest_s) if ends_s else None
+    thaws_s = [b for a, b in view.stalls if overlap([(a, b)], begin_s, end_s)]
+    thaws_s += [inf] * (is_mute or overlap(gone, begin_s, end_s))
+    if not thaws_s:
+        return None
+    return min(deadline_s, *thaws_s), min(latest_s, max(end_s, max(thaws_s) + BACKOFF_S))
 
 
 def _roles(view, place):
