@@ -851,6 +851,12 @@ def test_a_transfer_excuses_only_its_moment(start_s, is_broken):
     assert waits_on_a_cluster(start_s, [(0, 0), (2, 1)], spans=spans) == is_broken
 
 
+@pytest.mark.parametrize(("error_s", "is_broken"), [(-60, False), (60, True)])
+def test_a_clock_that_is_ahead_excuses_no_wait_until_it_is_noticed(error_s, is_broken):
+    spans = [Span("wrong_clock", (0, error_s), 1.5, 9)]
+    assert waits_on_a_cluster(2.4, _STAYS, [(0, 1.5, 9)], spans=spans) == is_broken
+
+
 @pytest.mark.parametrize(("start_s", "is_broken"), [(4.4, False), (4.6, True)])
 def test_a_transfer_briefly_takes_a_groups_limit(start_s, is_broken):
     fields = {"spans": [Span("transfer", (0,), 1, 2)], "limits": {"concurrency": 5}}

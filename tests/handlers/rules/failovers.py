@@ -21,6 +21,8 @@ from tests.handlers.rules.conditions import GRACE_S
 BACKOFF_S = 2.0
 #: A new leader of partition 0 grants no rate for this long, until the former shares have expired.
 TAKEOVER_S = 1.5
+#: A clock that is ahead delays nothing until the cluster has noticed it, which takes this long.
+_NOTICE_S = 1.0
 #: A machine that has returned counts for a majority within this time.
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
@@ -172,5 +174,10 @@ def _with_ends(rows):
 
 def _outages(history, machine, begin_s, end_s):
     """Return the parts of a period in which a machine was out."""
-    own = [(a, b) for number, a, b in history.outages if number == machine]
+    ahead_s = {
+        one.begin_s
+        for one in history.spans
+        if one.name == "wrong_clock" and one.arguments[0] == machine and one.arguments[1] > 0
+    }
+    own = [(a + _NOTICE_S * (a in ahead_s), b) for n, a, b in history.outages if n == machine]
     return [(max(a, begin_s), min(b, end_s)) for a, b in own if max(a, begin_s) < min(b, end_s)]
