@@ -65,6 +65,33 @@ async def test_an_older_peer_gets_one_connection():
         assert len(b.peers._listener._current) == 1
 
 
+@pytest.mark.parametrize("firewall", ["refuses", "drops"])
+async def test_a_link_does_without_a_second_connection_that_is_not_allowed(firewall, caplog):
+    hosts = MemoryHosts()
+    a = Node(hosts, "a", "b")
+    b = Node(hosts, "b", "a")
+    allowed = [a.network.open_stream]
+
+    async def open_only_one(host, port):
+        if allowed:
+            return await allowed.pop()(host, port)
+        if firewall == "drops":
+            await trio.sleep_forever()
+        raise ConnectionRefusedError
+
+    a.network.open_stream = open_only_one
+    b.peers.handle(Channel.CALLS, lambda peer, body: b.received.append((peer, body)))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(b.run)
+        await nursery.start(a.run)
+        await trio.sleep(20)
+        assert a.peers.send("b", Channel.CALLS, bytes(100_000))
+        await trio.sleep(1)
+        nursery.cancel_scope.cancel()
+    assert b.received == [("a", bytes(100_000))]
+    assert "no second connection to peer b" in caplog.text
+
+
 @pytest.mark.parametrize("after_s", [0.05, 0.15], ids=["request", "response"])
 async def test_a_broken_bulk_connection_fails_its_call_and_is_replaced(after_s):
     responses = []

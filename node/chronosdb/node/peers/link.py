@@ -116,7 +116,7 @@ class Link:
         self._found = False
         #: None while disconnected; frames are then dropped.
         self._outgoing: SendQueue | None = None
-        #: The same queue, if the peer is too old for a bulk connection.
+        #: The same queue, if there is no bulk connection.
         self._bulk: SendQueue | None = None
         self._problem = ""
         #: When the peer last answered a ping.
@@ -212,18 +212,28 @@ class Link:
     async def _connect_with(self, secret: bytes) -> str:
         """Do the work of `_connect` with one secret. Raises Refused."""
         async with AsyncExitStack() as streams:
-            bulk = None
             try:
                 main = await self._open(streams, self._dial, secret, PROTOCOL)
-                self._redial = main.stream.redial if isinstance(main.stream, Stream) else None
-                if self._context.validator.levels[self._peer] >= FeatureLevel.V8:
-                    bulk = await self._open(
-                        streams, self._redial or self._dial, secret, BULK_PROTOCOL
-                    )
             except _NotOpened as problem:
                 return str(problem)
+            self._redial = main.stream.redial if isinstance(main.stream, Stream) else None
+            bulk = await self._open_bulk(streams, secret)
             self._secret = secret
             return await self._serve(main, bulk)
+
+    async def _open_bulk(self, streams: AsyncExitStack, secret: bytes) -> _Opened | None:
+        """Open the bulk connection, unless the peer is too old or the network allows only one."""
+        if self._context.validator.levels[self._peer] < FeatureLevel.V8:
+            return None
+        try:
+            return await self._open(streams, self._redial or self._dial, secret, BULK_PROTOCOL)
+        except _NotOpened as problem:
+            logger.warning(
+                "no second connection to peer %s, so large messages can delay heartbeats: %s",
+                self._peer,
+                problem,
+            )
+            return None
 
     async def _open(
         self, streams: AsyncExitStack, dial: Dial, secret: bytes, protocol: str
