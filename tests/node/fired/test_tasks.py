@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import CancelPeriod, Conflict, Event, InvalidArgument
+from chronosdb.node.frontends.http import searching
 from chronosdb.node.partition import pending
 from tests.node.fired.support import anywhere, consume, drained
 from tests.support.feature_levels import NAMES, mixed
@@ -227,6 +228,7 @@ async def test_a_table_that_is_cut_short_counts_exactly_the_period_that_it_names
         ("ЖИЗНЬ", "жизнь"),
         ("ΟΔΟΣ", "οδος"),
         ("STRASSE", "straße"),
+        ("Größe", "GRÖSSE"),
         ("東京", "京"),
         ("go 🚀", "🚀"),
         ('say "hi"', 'Y "H'),
@@ -239,3 +241,11 @@ async def test_a_search_finds_any_script_in_any_case_and_in_json(node, db, store
     await db.publish("t", stored, message_id="hit", after=60)
     await db.publish("t", b"Zurich \xff \\u12 \\", message_id="miss", after=60)
     assert ids(await Api(node).pages("/topics/t/events", contains=wanted)) == ["hit"]
+
+
+async def test_a_search_decodes_only_events_with_the_plain_part_of_its_text(node, db, monkeypatch):
+    decoded = []
+    monkeypatch.setattr(searching, "_contains", lambda raw, _wanted: decoded.append(raw))
+    await db.publish_many("t", [Event(payload=name.encode()) for name in ("Köln", "Keller")])
+    await Api(node).pages("/topics/t/replay", contains="Müller")
+    assert [raw[-6:] for raw in decoded] == [b"Keller"]

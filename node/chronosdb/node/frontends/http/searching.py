@@ -13,6 +13,8 @@ from chronosdb.wire.tasks import task_of
 
 #: JSON does not escape these characters, so a search for them need not decode anything.
 _PLAIN: Final = re.compile(r"[A-Za-z0-9 _.,:@-]*")
+#: A match has these parts of the text as they are, in either case. "ß" can stand for "ss".
+_LITERAL: Final = re.compile(r"[A-RT-Za-rt-z0-9 _.,:@-]*")
 #: A Celery message is JSON that contains JSON.
 _JSON_DEPTH: Final = 2
 _ESCAPES: Final = {'\\"': '"', "\\/": "/", "\\n": "\n", "\\r": "\r", "\\t": "\t"}
@@ -30,7 +32,8 @@ async def matching_rows(
         return [i for i in range(batch.count) if key == batch.key(i)] if key else range(batch.count)
     wanted = text.casefold()
     plain = wanted.encode() if _PLAIN.fullmatch(text) else None
-    if plain and plain not in bytes(batch.blob).lower():
+    literal = plain or max(_LITERAL.findall(text), key=len).encode().lower()
+    if literal and literal not in bytes(batch.blob).lower():
         return ()
     rows = []
     nbytes = 0
@@ -44,7 +47,7 @@ async def matching_rows(
         # No text contains this separator, so no match spans two parts.
         whole = b"\xff".join((batch.message_id(i), batch.key(i) or b"", meta, batch.payload(i)))
         nbytes += len(whole)
-        if _contains(whole, wanted) if plain is None else plain in whole.lower():
+        if literal in whole.lower() and (plain is not None or _contains(whole, wanted)):
             rows.append(i)
     return rows
 
