@@ -22,6 +22,16 @@ KNOWN: tuple[Known, ...] = (
         ("urgent_events_go_first",),
         ("celery", "only right after a long job"),
     ),
+    Known(  # As in cluster:124014.
+        "a limited group gets nothing for 3 s after a machine has stopped, even in good order",
+        ("no_idle_capacity",),
+        ("limited, just after a machine stopped",),
+    ),
+    Known(  # As in cluster:124013.
+        "in a group of HTTP and native workers, an event waits after its partition has moved twice",
+        ("no_idle_capacity", "no_overtaking"),
+        ("after two moves, beside a pull",),
+    ),
 )
 
 

@@ -901,3 +901,13 @@ def test_celery_is_known_to_start_one_less_urgent_task_after_a_long_one(kind, la
     program, history = with_priorities(*case([*starts, (_URGENT, 10)], kind=kind))
     [finding] = [one for one in judge(program, history) if one.rule == "urgent_events_go_first"]
     assert bool(known_as(finding)) == is_known
+
+
+@pytest.mark.parametrize(("start_s", "is_known"), [(4.4, True), (4.6, False)])
+def test_a_stopped_machine_is_known_to_keep_its_share_of_a_limit_only_briefly(start_s, is_known):
+    program, history = case([(B, start_s)], limits={"rate": 50}, outages=[(1, 1, 2)])
+    history.publishes[B].called_s = history.publishes[B].acked_s = 1
+    history.terms = {("t", 0): [Term(-9, "m0", 0, 1)]}
+    findings = judge(replace(program, machines=(1, 1, 1)), history)
+    [finding] = [one for one in findings if one.rule == "no_idle_capacity"]
+    assert bool(known_as(finding)) == is_known

@@ -23,6 +23,8 @@ BACKOFF_S = 2.0
 TAKEOVER_S = 1.5
 #: A clock that is ahead delays nothing until the cluster has noticed it, which takes this long.
 _NOTICE_S = 1.0
+#: A limit's share that a lost node had is lent to another within this time.
+_SHARE_S = 3.5
 #: A machine that has returned counts for a majority within this time.
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
@@ -54,6 +56,20 @@ def failovers(view, job, start_s):
                 is_withheld = one.grace and called_s < one.end_s and one.grace[0] <= start_s
                 found.append((one.begin_s, one.grace[1] if is_withheld else one.resumed_s))
     return common(union(found), view.around.unsettled)
+
+
+def circumstances(view, job, begin_s, end_s):
+    """Yield the tags by which `known.py` tells the waits that a cluster's changes cause."""
+    history = view.history
+    limited = view.limited("rate", "concurrency")
+    for _, down_s, _ in history.outages if history.terms else ():
+        if down_s <= begin_s and end_s < down_s + _SHARE_S and overlap(limited, down_s, down_s):
+            yield "limited, just after a machine stopped"
+    since_s = max(history.publishes[job].called_s, end_s - view.program.ack_timeout_s)
+    for place, _ in _places(view, job.key, job.is_side):
+        moves = sum(since_s < one.begin_s <= begin_s for one in history.terms.get(place, ()))
+        if moves > 1 and "pull" in view.group.kinds and len(view.group.kinds) > 1:
+            yield "after two moves, beside a pull"
 
 
 @lru_cache(maxsize=4096)
