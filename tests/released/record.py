@@ -535,9 +535,11 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 
 
 async def live(site: Site, era: str, given: Facts) -> None:
-    async with asyncio.timeout(1800), connect(site.address(), **site.login()) as db:
+    # A client that has read a wrong clock counts relative times from it for a while.
+    async with asyncio.timeout(PATIENCE), connect(site.address(), **site.login()) as db:
         await data.in_sync(db)
         await clocked(db, site, era)
+    async with asyncio.timeout(1800), connect(site.address(), **site.login()) as db:
         fired = await events(db, era)
         given["owed"] = {group: sorted(ids + fired) for group, ids in given["owed"].items()}
         given["owed"][f"billing-{era}"] = await groups(db, era)
