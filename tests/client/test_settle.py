@@ -15,7 +15,7 @@ from chronosdb.client import (
     Overloaded,
     Timeout,
 )
-from chronosdb.client.consuming import subscription
+from chronosdb.client.consuming import settlement
 from chronosdb.client.network import connection
 from chronosdb.wire import messages as m
 from tests.client.fake_node import (
@@ -296,7 +296,7 @@ async def test_batch_nack_may_exceed_the_in_flight_limit() -> None:
     """Each nack is one request. Both limits are lowered to keep the test fast."""
     with (
         patch.object(connection, "MAX_IN_FLIGHT", 100),
-        patch.object(subscription, "_NACKS_IN_FLIGHT", 50, create=True),
+        patch.object(settlement, "_NACKS_IN_FLIGHT", 50),
     ):
         async with consuming(230) as (node, _, events):
             batch = await anext(events.batches())
