@@ -447,14 +447,17 @@ async def test_a_planned_restart_withholds_only_the_pulled_events_for_their_leas
         assert ids(await pull(api, 10)) == ["a"]
 
 
-@pytest.mark.parametrize("verb", ["ack", "extend"])
-async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of(clock, verb):
+@pytest.mark.parametrize(("verb", "restarts"), [("ack", 1), ("extend", 1), ("extend", 2)])
+async def test_a_buffered_event_waits_for_http_jobs_only_until_they_are_heard_of(
+    clock, verb, restarts
+):
     async with standalone(clock, "a", "b") as (node, db):
         [job] = await pull(api := Api(node))
         async with db.consume("t", group="g", mode="shared") as events:
             await trio.sleep(0.1)
-            await node.restart()
-            assert await events.receive(GRACE_S + 1) is None
+            for _ in range(restarts):
+                await node.restart()
+                assert await events.receive(GRACE_S + 1) is None
             lease = {"lease": 60} if verb == "extend" else {}
             await api.post(f"{GROUP}/{verb}", 204, receipts=[job["receipt"]], **lease)
             assert (await events.receive(1)).message_id == "b"

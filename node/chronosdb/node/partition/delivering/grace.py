@@ -343,7 +343,7 @@ class Grace:
         pulled = RunSet()
         pulled_until_ms = 0
         if PULLERS in holders:
-            pulled = self._queue.withheld.copy()
+            pulled = self._maybe_pulled()
             pulled_until_ms = now.to_wall(self._until_ms)
         held: defaultdict[int, RunSet] = defaultdict(RunSet)
         for start, stop, lease in pieces:
@@ -365,12 +365,19 @@ class Grace:
             # only starts over.
             is_exact = self._is_exact or not self._queue.withheld
             until_ms = pulled_until_ms if is_exact else 0
-            is_mixed = PULLERS in holders and len(holders) > 1
+            is_mixed = PULLERS in holders and (len(holders) > 1 or self._pulled is not None)
             named = pack_runs(pulled) if is_mixed and self._rules.names_pulled() else None
             handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts, named)
             self._roster.hand_over(holders, handover, outcome)
         else:
             outcome(None)
+
+    def _maybe_pulled(self) -> RunSet:
+        """Return the withheld events that HTTP clients may hold."""
+        withheld = self._queue.withheld
+        if self._pulled is None:
+            return withheld.copy()
+        return RunSet(part for run in self._pulled for part in withheld.overlaps(*run))
 
     def _hand_over_rates(self, now: Instant) -> list[tuple[bytes, int]]:
         """Return the keys' last starts, so that the next leader can continue their rates.
