@@ -69,6 +69,7 @@ def test_non_string_address_is_rejected() -> None:
         parse_addresses(9000)  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 @given(st.text(max_size=40))
 def test_any_text_gives_addresses_or_a_clear_error(text: str) -> None:
     """Parsed addresses must also round-trip through `str`."""

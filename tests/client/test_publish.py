@@ -289,6 +289,7 @@ async def test_rejection_does_not_mask_an_unknown_outcome(
         await db.publish("orders", b"")
 
 
+@pytest.mark.long
 @on_fake_node
 async def test_partly_overloaded_publish_reports_what_was_stored(node, db) -> None:
     node.script(
@@ -366,6 +367,7 @@ async def test_retry_is_rerouted_when_the_topic_was_recreated() -> None:
         assert [each.partitions for each in node.got(m.Publish)] == [2, 2, 5]
 
 
+@pytest.mark.long
 @on_fake_node
 async def test_publish_to_a_lagging_node_is_retried_with_the_same_ids(node, db) -> None:
     """The first frame is stored before the rejection, so its retry reports duplicates."""

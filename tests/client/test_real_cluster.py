@@ -38,6 +38,7 @@ async def test_large_publish_survives_a_leader_crash(clock: MockClock) -> None:
             assert sorted(stored) == sorted(r.message_id for r in results)
 
 
+@pytest.mark.long
 async def test_consumer_survives_a_leader_crash(clock: MockClock) -> None:
     async with nodes_and_client(clock) as (nodes, db):
         await db.publish_many("t", events(100))

@@ -84,6 +84,7 @@ def test_a_task_that_is_rescheduled_runs_at_its_new_time(shop, db):
     assert shop.times("sooner")[0] >= due_s
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("countdown", [0, 0.1])
 def test_a_task_retries_under_its_id(shop, db, name, countdown):
     task = shop.send("flaky", name, countdown)
@@ -102,6 +103,7 @@ def test_chains_groups_and_chords(shop):
     assert result_of(chain(chord(header, total.s()), total.s(100), app=shop.app)()) == 115
 
 
+@pytest.mark.long
 def test_topic_exchanges_and_broadcasts(shop):
     assert result_of(shop.send("record", "mail", queue="mail", routing_key="mail.sent")) == "mail"
     assert result_of(shop.send("record", "all", queue="everybody", countdown=0.1)) == "all"
@@ -138,6 +140,7 @@ def test_revoking_removes_a_waiting_task(shop, db, queue):
     assert not shop.times("revoked")
 
 
+@pytest.mark.long
 def test_remote_control_can_add_a_queue(shop):
     control = shop.app.control
     assert control.ping(limit=1, timeout=20) == [{"one@test": {"ok": "pong"}}]
@@ -232,6 +235,7 @@ def test_a_program_can_revoke_tasks_as_it_exits(site, db, server, name):
     assert not db.count_pending(f"{name}.celery")
 
 
+@pytest.mark.long
 def test_workers_hear_of_a_revocation_before_the_queues_are_searched(site, db, name, monkeypatch):
     site.app.control.ping(timeout=0.01)
     with site.app.connection() as connection:
@@ -265,6 +269,7 @@ def test_a_batch_of_revocations_is_broadcast_before_it_is_noted(site, db, name, 
     assert len(heard) == 1
 
 
+@pytest.mark.long
 def test_a_worker_that_has_just_missed_a_batch_of_revocations_reads_its_notes(site, monkeypatch):
     monkeypatch.setattr(watch, "_REFRESH_S", 3600)
     note = Revocations.note
@@ -414,6 +419,7 @@ async def test_a_countdown_runs_once_through_a_killed_worker_and_a_failover_with
             close_clients(nodes.servers)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", ["nothing", "purge", "another group"])
 def test_revoking_replaces_only_the_tasks_that_have_not_run(site, db, name, then):
     topic = f"{name}.celery"

@@ -169,6 +169,7 @@ class TestWithOneWorker:
         assert about.return_value == [about.id, 1, "RUNNING"]
         assert about.args == [[1]]
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("how", "error"),
         [("raise", KeyError), ("exit", SystemExit), ("object", TypeError), ("huge", ValueError)],

@@ -165,6 +165,7 @@ def test_a_full_topic_holds_up_only_its_own_rows(server, db, dsn, table, name):
     assert payloads(db, full, 8)[-1] == "held"
 
 
+@pytest.mark.long
 def test_cancels_and_reschedules_follow_their_publishes(db, dsn, table, name):
     db.create_topic(topic := f"{name}-wide", partitions=4)
     with committed(dsn) as sql:
@@ -385,6 +386,7 @@ def test_only_a_task_supersedes_a_parked_row_of_another_priority(
     assert table.backlog().parked == parked
 
 
+@pytest.mark.long
 def test_a_row_can_keep_an_event_or_limit_its_wait(db, dsn, table, name):
     event = {"message_id": "a", "after": "3d"}
     with committed(dsn) as connection:

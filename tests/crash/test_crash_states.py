@@ -176,6 +176,7 @@ def removed_before_the_watermark(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Watermarks, "sync", nothing)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("plant", "number", "says"),
     [

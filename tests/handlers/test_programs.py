@@ -95,6 +95,7 @@ def test_a_new_key_does_not_wait_behind_a_flood(partitions, limits):
     check("fair", steps, partitions=partitions, **limits)
 
 
+@pytest.mark.long
 def test_partitions_take_turns_for_several_workers():
     check("fair", [*publish(jobs("c", 90)), ("wait", 1), *NEWCOMERS], [WORKER] * 2, partitions=3)
 

@@ -564,6 +564,7 @@ def test_every_rule_has_a_bad_history():
     assert {rule.__name__ for rule in rules} == {*BAD, "outages_raise_alerts"}
 
 
+@pytest.mark.long
 @needs_promtool
 @pytest.mark.parametrize(
     ("page", "rules"),

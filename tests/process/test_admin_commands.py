@@ -58,6 +58,7 @@ async def test_a_group_is_created_limited_and_paused(start_node: StartNode) -> N
     assert paused.out.endswith("[2Jwhy\nrate          2.5/s\nbackoff_ms    2000\n")
 
 
+@pytest.mark.long
 async def test_consume_joins_a_keyed_group_and_gets_its_retried_letter(
     start_node: StartNode,
 ) -> None:

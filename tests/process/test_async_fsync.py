@@ -90,6 +90,7 @@ async def test_without_the_setting_a_node_answers_while_writes_block(start_node,
     assert len(acked) == 30
 
 
+@pytest.mark.long
 @pytest.mark.skipif(bool(FakeClock.missing()), reason="needs libfaketime")
 async def test_a_thread_commits_to_a_slow_disk_under_libfaketime(start_node, faults, tmp_path):
     faults.set("node", 0.002)

@@ -223,6 +223,7 @@ def test_a_filter_keeps_the_line_break_of_a_name(page, site):
     assert "task=x%0Ay" in page.url
 
 
+@pytest.mark.long
 def test_turn_on_a_groups_history(page, site):
     site.db.create_topic("timed")
     site.db.create_group("timed", "g")

@@ -243,6 +243,7 @@ def test_threads_never_take_the_same_id() -> None:
     assert len(set().union(*parts)) == 40_000
 
 
+@pytest.mark.long
 async def test_publishes_follow_the_leader(tmp_path: Path, on_loop) -> None:
     cluster = Cluster(tmp_path / "nodes", ("--http", "off"))
 

@@ -45,6 +45,7 @@ def test_the_pinned_version_is_installed():
     assert VERSION == library.PINNED == "0.3.17"
 
 
+@pytest.mark.long
 def test_another_version_is_refused_at_import():
     code = "import pysyncobj.version as v; v.VERSION = '0.3.18'; import chronosdb.raft"
     run = subprocess.run(

@@ -51,6 +51,7 @@ def test_the_first_change_must_record_the_initial_voters():
         assert replica.view.voters_base == replica.voters_base > 0
 
 
+@pytest.mark.long
 def test_a_new_node_catches_up_before_it_votes():
     world = _bootstrapped()
     for n in range(20):
@@ -78,6 +79,7 @@ def test_a_learner_never_stands_for_election():
     assert not world.replicas["n3"].is_leader
 
 
+@pytest.mark.long
 def test_an_idle_learner_gets_few_heartbeats_and_stays_in_contact(monkeypatch):
     world = _bootstrapped()
     world.boot("n3")
@@ -220,6 +222,7 @@ def test_a_restarted_node_uses_an_uncommitted_change():
     assert world.replicas[name].voters == rest
 
 
+@pytest.mark.long
 def test_a_snapshot_that_comes_late_discards_no_entries():
     """G6: the duplicate arrives after the follower has acknowledged later entries."""
     world = _bootstrapped()
@@ -238,6 +241,7 @@ def test_a_snapshot_that_comes_late_discards_no_entries():
     assert replica._core._journal.last_index >= before
 
 
+@pytest.mark.long
 def test_a_snapshot_that_is_ignored_commits_nothing():
     """G2b: the follower's last entry may differ from the one that the leader committed."""
     world = _bootstrapped()
@@ -260,6 +264,7 @@ def test_a_snapshot_that_is_ignored_commits_nothing():
     assert replica.applied_index == last
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("chunks", [[(1, 2)], [(0, 1), (2, 3)], [(0, 1), (0, 1)]])
 def test_a_snapshot_with_a_missing_chunk_is_not_installed(chunks):
     world = _bootstrapped()

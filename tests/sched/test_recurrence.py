@@ -165,6 +165,7 @@ def test_cron_syntax(expression, first):
     assert iso(next(cron(expression).after(ms("2030-01-01")))) == first
 
 
+@pytest.mark.long
 @given(
     every=st.integers(1_000, 10**10),
     start=st.integers(0, 10**12),

@@ -19,6 +19,7 @@ from chronosdb.sched import (
 from tests.sched.clocks import instant
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_the_table_behaves_like_a_dictionary_while_pages_split_and_join(monkeypatch, seed):
     monkeypatch.setattr(retry_table, "_PAGE_ROWS", 12)

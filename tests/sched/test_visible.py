@@ -40,6 +40,7 @@ def flat(runs):
     return [at for run in runs for at in range(run[0], run[1])]
 
 
+@pytest.mark.long
 @given(st.sets(st.integers(0, 20)), st.integers(0, 25), st.integers(0, 25))
 def test_the_set_agrees_with_a_list(hidden, start, size):
     visible = without(hidden)

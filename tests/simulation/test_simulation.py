@@ -82,6 +82,7 @@ def test_a_run_that_ends_between_periodic_fsyncs_loses_nothing() -> None:
     assert run(108, trouble_s=10).violations == ()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "seed"), [(1, 2), soak(3, 2)])
 def test_a_node_with_slow_reads_makes_progress(nodes: int, seed: int) -> None:
     result = run(seed, trouble_s=4, nodes=nodes, slow_nodes=True)

@@ -9,6 +9,7 @@ from tests.simulation.swarm import swarm
 SEEDS = range(400)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble_s", [4.0, 20.0])
 def test_a_short_run_has_the_same_faults_more_often(trouble_s: float) -> None:
     for seed in SEEDS:
@@ -18,6 +19,7 @@ def test_a_short_run_has_the_same_faults_more_often(trouble_s: float) -> None:
         assert all(short.faults[kind] < long.faults[kind] for kind in long.faults)
 
 
+@pytest.mark.long
 def test_the_share_of_thorough_runs_is_proportional_to_run_length() -> None:
     """Only thorough runs have recurring schedules. A run of 20 s is always thorough."""
     glimpses = [swarm(seed, 3, 4.0) for seed in SEEDS]

@@ -67,6 +67,7 @@ def test_a_kafka_record_with_another_key_cancels_only_that_keys_event():
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("via", CHANGES)
 def test_a_replacement_finds_an_event_that_kafka_placed(via):
     placed = [publish(n + 1, via="kafka", id="a", at=1.5, partition=n) for n in range(3)]
@@ -85,6 +86,7 @@ def test_a_refused_replacement_leaves_the_event_that_kafka_placed(via):
     )
 
 
+@pytest.mark.long
 def test_an_erasure_reaches_an_event_whose_rescheduling_is_forgotten():
     moved = step("reschedule", via="native", id="a", key="ann", at=None)
     events = publish(1, id="a", at=4.5), publish(2, "bob", at=4.5)
@@ -97,10 +99,12 @@ def test_a_release_leaves_the_event_in_another_groups_buffer():
     check(group(), group(name="h"), other, publish(1), RECEIVE, release, other, RECEIVE)
 
 
+@pytest.mark.long
 def test_an_erasure_reaches_more_failures_than_a_story_shows():
     check(group(), publish(1), step("struggle", group="g", times=12), ERASE, max_attempts=20)
 
 
+@pytest.mark.long
 def test_an_erasure_reaches_failures_from_before_a_reset():
     reset = step("reset_group", via="native", group="g", to="earliest")
     check(group(), publish(1), RECEIVE, nack(), reset, RECEIVE, nack(), ERASE)
@@ -111,6 +115,7 @@ def test_a_handler_that_fails_after_the_erasure_leaves_no_text(consumer):
     check(group(consumer=consumer), publish(1), RECEIVE, ERASE, nack())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("cleanup", ["delete", "compact"])
 def test_an_erasure_reaches_failures_that_outlive_their_event(cleanup):
     failing = step("struggle", group="g", times=2), step("work", group="g")
@@ -121,10 +126,12 @@ def test_an_erased_event_leaves_the_buffer():
     check(group(), publish(1, "bob"), publish(2), RECEIVE, ERASE, RECEIVE)
 
 
+@pytest.mark.long
 def test_an_erased_retry_does_not_block_its_key():
     check(group("keyed"), publish(1), RECEIVE, nack(hours=5), ERASE, publish(2), RECEIVE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["stop", "rebuild"])
 def test_an_erasure_drops_an_effect_that_waits(how):
     check(
@@ -162,6 +169,7 @@ def test_stopping_retries_follows_a_retried_dead_letter():
 STOP = step("cancel", via="native", id="e1", key="ann", reach="running")
 
 
+@pytest.mark.long
 def test_a_stop_by_place_spares_the_ids_later_events():
     versions = publish(2, id="e1", replace=True), publish(3, id="e1", replace=True, at=1.5)
     stop = step("cancel", via="http", id="e1", key="ann", reach="running", by_place=True)
@@ -173,6 +181,7 @@ def test_a_stopped_job_does_not_commit():
     check(group(), publish(1), RECEIVE, STOP, effect)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("consumer", ["native", "http"])
 @pytest.mark.parametrize("end", [nack(final=True), step("ack", group="g", index=0), advance(1)])
 def test_only_an_ack_ends_a_stopped_attempt_otherwise(consumer, end):
@@ -184,12 +193,14 @@ def test_a_stop_follows_a_retried_dead_letter():
     check(group(), publish(1), RECEIVE, nack(final=True), retry, RECEIVE, STOP, nack())
 
 
+@pytest.mark.long
 def test_a_story_shows_a_keys_rate_before_any_consumer_has_returned():
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
     waiting = group("fair", "http"), limit, publish(1), publish(2), step("work", group="g")
     check(*waiting, step("restart", how="stop", partition=0), AUDIT)
 
 
+@pytest.mark.long
 def test_retries_take_their_keys_turn():
     failing = step("struggle", group="g", times=8)
     check(group("fair", "http"), publish(1), publish(2, "bob"), failing, max_attempts=20)
@@ -199,6 +210,7 @@ def test_a_fair_group_keeps_the_order_of_a_key_when_its_member_leaves():
     check(group("fair"), publish(1), publish(2), RECEIVE, publish(3), advance(1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "fair"])
 def test_a_rate_does_not_slow_passing_over_expired_events(mode, monkeypatch):
     # Random programs need room for their other work. One at a time costs over 200 here.
@@ -206,6 +218,7 @@ def test_a_rate_does_not_slow_passing_over_expired_events(mode, monkeypatch):
     check(group(mode, "http"), step("flood", group="g"), publish(1), RECEIVE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [0, 1])
 def test_an_expired_retry_does_not_block_its_key(restarts):
     failed = group("keyed"), publish(1, expires=1.5), publish(2), RECEIVE, nack(hours=30)
@@ -216,11 +229,13 @@ def test_an_expired_event_does_not_become_a_dead_letter():
     check(group(consumer="http"), publish(1, expires=0.5), RECEIVE, advance(1), max_attempts=1)
 
 
+@pytest.mark.long
 def test_a_tombstone_outlasts_the_values_of_its_key():
     deleted = publish(1), publish(0), advance(1), advance(25)
     check(*deleted, advance(1), advance(3), advance(25), cleanup="compact")
 
 
+@pytest.mark.long
 def test_a_transaction_reports_a_publish_that_repeats_an_ended_event():
     again = {"id": "e1", "key": "ann", "number": 1}
     repeat = step("transact", group="g", index=0, verb="publish", **again)
@@ -228,12 +243,14 @@ def test_a_transaction_reports_a_publish_that_repeats_an_ended_event():
     check(publish(1, at=1.5), publish(1, via="transaction", at=1.5), partitions=3)
 
 
+@pytest.mark.long
 def test_an_events_later_failures_do_not_displace_those_of_another():
     timed_out = group("fair", "http"), publish(1), publish(2), RECEIVE, RECEIVE, advance(3)
     waits = RECEIVE, nack(hours=30)
     check(*timed_out, *waits, step("struggle", group="g", times=12), max_attempts=20)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ended_as", [None, "failed", "retried"])
 def test_an_outcome_and_a_history_are_told_and_erased(ended_as):
     created = step("create_group", **group()[1] | {"history": True})
@@ -265,12 +282,14 @@ def test_only_an_old_compacted_event_may_lack_its_ending(
         check(*steps, cleanup=cleanup)
 
 
+@pytest.mark.long
 def test_releasing_an_event_that_another_group_has_given_up():
     withdraw = step("cancel", via="native", id="e1", key="ann", reach="queued")
     release = step("release", group="g", index=0)
     check(group(), group(name="h"), publish(1), RECEIVE, withdraw, release, AUDIT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["stop", "crash"])
 @pytest.mark.parametrize("consumer", ["native", "http"])
 def test_a_running_event_keeps_its_key_through_a_restart(consumer, how):
@@ -279,6 +298,7 @@ def test_a_running_event_keeps_its_key_through_a_restart(consumer, how):
     check(*before, restart, RECEIVE, AUDIT, nack(), RECEIVE, AUDIT)
 
 
+@pytest.mark.long
 def test_a_retry_is_found_by_an_id_that_is_forgotten():
     retry = step("retry_now", via="native", group="g", id="e1")
     check(group(), publish(1), RECEIVE, nack(hours=30), advance(25), retry, cleanup="delete")
@@ -340,20 +360,24 @@ def test_a_running_event_outlasts_the_restart_of_a_proxy():
 SPLIT = step("split", via="native", factor=4)
 
 
+@pytest.mark.long
 def test_an_erasure_reaches_the_copies_of_a_refused_effect():
     clash = publish(2, "bob", "transaction", id="e1", at=4.5, replace=True)
     check(publish(1, at=4.5), clash, SPLIT, step("erase", via="native", key="bob"))
 
 
+@pytest.mark.long
 def test_a_bulk_withdrawal_counts_a_moved_event_once():
     withdraw = step("cancel_where", via="native", key=None, end=None, reach="queued")
     check(publish(1), publish(2, "bob"), SPLIT, withdraw)
 
 
+@pytest.mark.long
 def test_a_retry_is_listed_only_where_its_event_has_moved():
     check(group(), publish(1), RECEIVE, nack(hours=2), SPLIT, AUDIT)
 
 
+@pytest.mark.long
 def test_a_cancel_reaches_past_an_event_of_its_id_that_has_moved():
     uses = [publish(n, key, id="b", replace=True) for n, key in enumerate(["bob", None, "bob"], 1)]
     cancel = step("cancel", via="native", id="b", key="bob", reach="queued")
@@ -375,6 +399,7 @@ def test_a_split_does_not_multiply_the_gaps_of_a_compaction():
     )
 
 
+@pytest.mark.long
 def test_a_rate_that_a_split_has_logged_outlasts_a_crash():
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
     work = step("work", group="g")
@@ -382,6 +407,7 @@ def test_a_rate_that_a_split_has_logged_outlasts_a_crash():
     check(group("fair", "http"), limit, publish(1), publish(2), work, SPLIT, crash, RECEIVE)
 
 
+@pytest.mark.long
 def test_effects_that_waited_may_fire_by_due_time():
     full = [step("limit_pending", via="native", count=1), publish(1, at=9.5)]
     times = {2: 9.5, 3: None, 4: 1.5}
@@ -408,6 +434,7 @@ def test_a_brief_pause_keeps_a_run_that_jitter_delays():
     check(put, *[step("advance", hours=1), schedule("pause"), schedule("resume")] * 12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", [SPLIT, step("restart", how="stop", partition=0)])
 def test_a_keys_rate_outlasts_an_orderly_change(change):
     limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)

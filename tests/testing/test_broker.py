@@ -46,6 +46,7 @@ async def test_events_fire_on_their_own_millisecond_while_days_pass(chronos_brok
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_a_periodic_task_keeps_running_while_idle_time_is_skipped(chronos_broker, nursery):
     woken_ms = []
 
@@ -218,6 +219,7 @@ async def test_advance_returns_with_the_acks_committed(chronos_broker):
             assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_time_passes_at_its_real_speed_while_a_thread_works(chronos_broker):
     async with chronos_broker.connect():
         before_ms = chronos_broker.now_ms

@@ -102,6 +102,7 @@ def test_the_document_lists_exactly_the_declared_dependencies() -> None:
     assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *NEIGHBOURS, *MEASURING})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])
 def test_a_library_is_imported_only_where_it_is_allowed(library: str) -> None:
     module = MODULES.get(library, library)

@@ -175,6 +175,7 @@ def test_a_new_directory_is_durable_in_its_parent(disk, tmp_path, monkeypatch):
     assert synced[2:] == [(tmp_path / "x").stat().st_ino]
 
 
+@pytest.mark.long
 def test_a_lock_keeps_another_process_out_and_names_the_holder(disk, tmp_path):
     path = str(tmp_path / "lock")
     lock = disk.lock(path)

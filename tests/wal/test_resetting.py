@@ -157,6 +157,7 @@ def test_every_state_after_a_power_cut_is_the_old_or_new_log(disk, start):
     assert tally.states > 60
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", STARTS)
 def test_a_second_crash_at_any_call_of_recovery_finishes_the_reset(start):
     for first in range(6, 16):
@@ -237,6 +238,7 @@ def test_reset_on_a_full_disk_changes_nothing(disk):
     assert is_empty_at(log, STARTS[-1])
 
 
+@pytest.mark.long
 def test_a_full_disk_after_the_commit_point_fails_the_log():
     results = set()
     for n in range(1, 30):

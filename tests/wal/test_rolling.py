@@ -69,6 +69,7 @@ def test_rolling_makes_the_previous_segment_durable(disk, log):
     assert records_of(open_log(disk)) == unsynced
 
 
+@pytest.mark.long
 def test_offsets_stay_contiguous_over_fifty_restarts(disk):
     expected: list[Record] = []
     for restart in range(50):

@@ -37,6 +37,7 @@ def blanked(log, offset):
     return copy
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("offset", [0, 15], ids=["sealed", "open"])
 def test_every_crash_state_has_the_old_or_the_new_segment(log, offset):
     new = [bytes(len(b)) if n == offset else b for n, b in enumerate(BODIES)]

@@ -26,6 +26,7 @@ def end_of(data: bytearray, base: int) -> int:
     return base + len(data) - SEGMENT_HEADER_BYTES
 
 
+@pytest.mark.long
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 300), max_size=20), st.integers(64, 400), st.integers(0, 10**6))
 def test_a_scan_gives_all_records_with_any_buffer(sizes, chunk, base):
@@ -52,6 +53,7 @@ def test_a_record_must_end_before_the_stop():
         reader_of(data, 0).read(0, record.next_lsn - 1, CHUNK)
 
 
+@pytest.mark.long
 @settings(max_examples=50)
 @given(
     st.lists(st.integers(0, 200), min_size=3, max_size=12),

@@ -51,6 +51,7 @@ def workload(directory: str, acked: list[Record]) -> None:
         log.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "part",
     [lambda _: 1, lambda n: n // 2, lambda n: n - 1],

@@ -26,6 +26,7 @@ def crashed(groups: int, unsynced: int) -> tuple[MemoryDisk, list[Record], list[
     return disk, synced, last
 
 
+@pytest.mark.long
 def test_a_last_group_truncated_at_any_byte_leaves_a_prefix():
     disk, synced, last = crashed(groups=2, unsynced=3)
     end = last[-1].next_lsn
@@ -49,6 +50,7 @@ def test_a_last_group_zeroed_from_any_byte_leaves_a_prefix():
         assert records_of(log) == synced + [r for r in last if r.next_lsn <= cut]
 
 
+@pytest.mark.long
 def test_a_last_group_with_any_flipped_byte_leaves_a_prefix():
     disk, synced, last = crashed(groups=2, unsynced=3)
     for at in range(last[0].lsn, last[-1].next_lsn):
@@ -91,6 +93,7 @@ def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read(disk, log):
         assert records[len(right)].lsn <= at - 64 < records[len(right)].next_lsn
 
 
+@pytest.mark.long
 def test_lookups_in_a_corrupt_segment_never_return_a_wrong_record(disk, log):
     records = grow(log, groups=12)
     log.close()

@@ -150,6 +150,7 @@ def test_formatted_times_round_trip(ms: int) -> None:
     assert parse_time_ms(format_time(ms)) == ms
 
 
+@pytest.mark.long
 @seed(1)
 @given(st.integers(0, 2**33), st.integers(-1439, 1439))
 def test_the_standard_library_formats_agree(seconds: int, offset_minutes: int) -> None:
@@ -158,6 +159,7 @@ def test_the_standard_library_formats_agree(seconds: int, offset_minutes: int) -
     assert set(map(parse_time_ms, (*texts, email.utils.format_datetime(time)))) == {seconds * 1000}
 
 
+@pytest.mark.long
 @seed(1)
 @given(st.sampled_from([1_806_195_600, 1_824_944_400]), st.integers(-9000, 9000))
 def test_a_local_time_near_a_clock_change_is_exact_or_rejected(change_s: int, away_s: int) -> None:
@@ -169,6 +171,7 @@ def test_a_local_time_near_a_clock_change_is_exact_or_rejected(change_s: int, aw
         assert parse_time_ms(text, zone=BERLIN) == (change_s + away_s) * 1000
 
 
+@pytest.mark.long
 @seed(1)
 @given(st.sampled_from(SPELLINGS), st.integers(0, 30), st.text("09:.-+ TZ/٣\0", max_size=2))
 def test_a_typo_gives_a_time_or_an_invalid_argument(text: str, at: int, typo: str) -> None:

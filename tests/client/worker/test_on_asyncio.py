@@ -153,6 +153,7 @@ async def test_a_call_is_cancelled_once(scene, how, caplog):
     assert "cut short" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ENDINGS)
 @on_asyncio
 async def test_a_cleanup_is_cut_short_after_three_seconds(scene, how, caplog):

@@ -71,6 +71,7 @@ async def test_advancing_to_a_due_time_starts_a_less_urgent_event(chronos_broker
         assert calls.started == ["low"]
 
 
+@pytest.mark.long
 async def test_equal_priorities_take_turns(db):
     calls = Calls(1)
     async with calls.worker.running(db):
@@ -105,6 +106,7 @@ async def test_an_event_that_waits_for_a_turn_moves_to_an_idle_worker(db):
     assert idle.started == ["high"]
 
 
+@pytest.mark.long
 async def test_a_timeout_frees_its_turn(db):
     calls = Calls(1, timeout=2)
     async with calls.worker.running(db):

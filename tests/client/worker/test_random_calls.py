@@ -99,6 +99,7 @@ async def _is_lost(program, rounds):
     return call.is_interrupted and scope.ending not in UNFINISHED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "seeds",
     [range(300), pytest.param(range(300, 10_000), marks=pytest.mark.long)],

@@ -35,6 +35,7 @@ class Tenant:
     pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_each_thread_has_one_cache_of_its_own(db, is_async):
     caches = CacheHandler({"one": {"BACKEND": "django.core.cache.backends.dummy.DummyCache"}})

@@ -57,6 +57,7 @@ async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -
         await until(lambda: "next" in calls, 3600, every_s=0.01)
 
 
+@pytest.mark.long
 async def test_a_worker_stops_past_its_limit_of_lost_threads(db, unblock) -> None:
     await db.publish_many("t", [Event(payload=b"")] * 9)
     worker = worker_of(lambda: unblock.wait(30), timeout=0.05, max_lost_threads=2)
@@ -100,6 +101,7 @@ async def test_def_middleware_runs_in_the_handlers_thread_inside_async_middlewar
     assert await outcome(db) == (0, [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("instead", [None, Reject("too slow")])
 async def test_middleware_sees_a_timeout_and_cannot_make_it_a_success(db, instead, caplog) -> None:
     seen = []
@@ -192,6 +194,7 @@ class Panic(BaseException):
     pass
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["async", "def"])
 @pytest.mark.parametrize(
     "error",

@@ -124,6 +124,7 @@ async def test_stopping_finishes_running_calls_and_starts_no_more(db) -> None:
     assert await outcome(db) == (8, [])
 
 
+@pytest.mark.long
 async def test_the_end_of_the_grace_period_is_not_a_failure(db) -> None:
     async def handle() -> None:
         await trio.sleep_forever()

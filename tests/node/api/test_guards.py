@@ -41,6 +41,7 @@ async def test_a_repeat_is_a_duplicate_after_its_event_has_fired(db):
     assert (await publish(db, b"first", LIKE, after=0)).duplicate
 
 
+@pytest.mark.long
 @anywhere
 async def test_an_id_that_must_be_absent_is_checked_in_its_partition(autojump_clock, start):
     async with start(autojump_clock) as db:

@@ -38,6 +38,7 @@ async def states(db, topic):
     return [one and (one.event.state, [group.state for group in one.groups]) for one in stories]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("requests")
 async def test_get_many_answers_as_get_does(db):
     await fill(db, "wide", 4)

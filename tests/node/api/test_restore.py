@@ -147,6 +147,7 @@ async def test_a_cancel_before_the_dedup_window_is_forgotten(autojump_clock):
         assert await db.restore_cancelled("t") == RestoreResult(restored=1, forgotten=1)
 
 
+@pytest.mark.long
 async def test_retention_keeps_what_can_be_restored_and_reports_what_it_cut_off(autojump_clock):
     async with topic(autojump_clock, node=NODE, **SHORT) as (node, db):
         await publish(db, "a")

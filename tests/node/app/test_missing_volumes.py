@@ -62,6 +62,7 @@ async def test_a_founder_that_was_out_of_reach_stops_for_good_when_it_is_reached
             await nodes["n1"].start()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("why", ["another secret", "restored"])
 async def test_a_former_peer_does_not_stop_a_cluster_that_is_new_on_purpose(clock, why):
     async with grown(clock) as nodes:

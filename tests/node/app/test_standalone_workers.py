@@ -42,6 +42,7 @@ async def test_workers_wait_out_a_full_disk(autojump_clock):
         assert await db.count_pending("t") == 2
 
 
+@pytest.mark.long
 async def test_a_split_needs_space_for_the_copies_of_all_workers(autojump_clock):
     async with workers(autojump_clock, disk_reserve_bytes=1 << 20) as (nodes, db):
         for number in range(20):

@@ -185,6 +185,7 @@ async def test_a_brief_error_deletes_no_event_and_no_id(clock, by_ms, boots):
         assert all(await publish(db, *names))
 
 
+@pytest.mark.long
 async def test_downtime_fires_at_once_and_cleans_up_after_an_hour_of_uptime(clock):
     async with alone(clock, BRIEF) as (node, db):
         await publish(db, "old")
@@ -211,6 +212,7 @@ async def test_a_suspend_is_no_step(clock):
         assert (await db.cluster.status()).notices == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("views", ["kept", "rebuilt after retention"])
 async def test_times_and_searches_are_right_after_a_correction(clock, views):
     async with alone(clock, BRIEF) as (node, db):
@@ -357,6 +359,7 @@ async def delay_at(node, other):
     return answer["schedule_ts"] - began_ms
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_corrected", [True, False])
 async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_corrected):
     async with cluster(clock, **HOLD) as nodes:
@@ -382,6 +385,7 @@ async def test_a_kafka_delay_counts_from_the_majoritys_time(clock):
         assert 14_900 < event.schedule_ts - began_ms < 16_000
 
 
+@pytest.mark.long
 async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):
     async with cluster(clock, **HOLD) as nodes:
         pause(nodes, nodes["n1"])

@@ -126,6 +126,7 @@ async def test_a_restored_cluster_rebuilds_its_views_within_its_memory(autojump_
     assert 0 < max(peaks) <= 4000
 
 
+@pytest.mark.long
 async def test_updated_topics_still_accept_their_original_settings(autojump_clock):
     vault = Vault()
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
@@ -142,6 +143,7 @@ async def test_updated_topics_still_accept_their_original_settings(autojump_cloc
             assert topic.settings == {"replication": 1, "max_attempts": 9}
 
 
+@pytest.mark.long
 async def test_nodes_restored_from_different_backups_form_no_cluster(autojump_clock):
     async with source(autojump_clock) as (_, db, vault):
         await vault.create(db)

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.usefixtures("segment_kind")
 TRIMMED = {"segment_bytes": 1_000_000, "retention_ms": 10_000, "dedup_window_ms": 10_000}
 
 
+@pytest.mark.long
 async def test_events_ids_and_cursors_come_back(autojump_clock):
     async with source(autojump_clock) as (_, db, vault):
         await publish(db, "acked", due_ms=START_MS)
@@ -33,6 +34,7 @@ async def test_events_ids_and_cursors_come_back(autojump_clock):
             assert await drain(new) == ["open-0", "open-1"]
 
 
+@pytest.mark.long
 async def test_only_new_records_are_copied_and_older_backups_stay(autojump_clock):
     async with source(autojump_clock) as (_, db, vault):
         await publish(db, "a", size=10_000)
@@ -47,6 +49,7 @@ async def test_only_new_records_are_copied_and_older_backups_stay(autojump_clock
                 assert await new.count_pending("t") == count
 
 
+@pytest.mark.long
 async def test_small_chunks_are_merged(autojump_clock, monkeypatch):
     monkeypatch.setattr(create, "_MERGE_CHUNKS", 3)
     async with source(autojump_clock, 1) as (_, db, vault):
@@ -78,6 +81,7 @@ async def test_unused_partitions_stay_closed(autojump_clock):
             assert (await new.topic("t")).partitions == 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("during", [True, False])
 async def test_retention_during_and_between_backups(autojump_clock, during):
     async with source(autojump_clock, 1, **TRIMMED) as (_, db, vault):
@@ -149,6 +153,7 @@ async def test_a_read_inside_a_record_is_not_taken_for_corruption(autojump_clock
         assert history(partitions[0]).log.corruption is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moment", [("describe", 1), ("describe", 2), ("read", 1)])
 async def test_every_occurrence_of_a_schedule_fires_once(autojump_clock, moment):
     async with source(autojump_clock) as (_, db, vault):

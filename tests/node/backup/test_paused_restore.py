@@ -49,6 +49,7 @@ async def test_retention_deletes_an_old_backup_that_is_not_paused(clock):
         assert await stored(node, db) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [(), ("a", "b")])
 async def test_retention_waits_through_restarts_until_the_restore_is_resumed(clock, groups):
     async with old_backup(clock, *groups) as (node, db):

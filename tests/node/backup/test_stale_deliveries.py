@@ -63,6 +63,7 @@ async def test_a_consumer_settles_nothing_that_it_held_before_a_restore(clock, h
         assert await received(db) == ["new"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", [3, 4])
 async def test_each_restore_of_a_backup_voids_earlier_receipts(clock, level):
     async with broker(clock, start=False) as node:

@@ -54,6 +54,7 @@ async def create_as_released(node, db, vault, monkeypatch):
     await db.split_topic("t", 4)
 
 
+@pytest.mark.long
 async def test_a_backup_waits_for_the_partitions_of_a_split(autojump_clock, monkeypatch):
     monkeypatch.setattr(cut, "gaps", lambda *_: [])  # The command of 0.6.0 checks nothing.
     async with source(autojump_clock, 1) as (node, db, vault):
@@ -63,6 +64,7 @@ async def test_a_backup_waits_for_the_partitions_of_a_split(autojump_clock, monk
             assert await new.count_pending("t") == EVENTS
 
 
+@pytest.mark.long
 async def test_a_backup_does_not_believe_an_older_node_that_calls_them_empty(
     autojump_clock, monkeypatch
 ):

@@ -81,6 +81,7 @@ async def test_a_node_that_does_not_lead_names_the_one_that_does(nodes) -> None:
         await client.publish(event("a"), partition=1)
 
 
+@pytest.mark.long
 async def test_impossible_replication_settings_are_rejected(nodes) -> None:
     client = await nodes.any.connect()
     with pytest.raises(InvalidArgument, match="replication is 4, but 3 nodes are alive"):
@@ -122,6 +123,7 @@ async def test_clients_are_notified_of_leader_changes_only_for_topics_they_use(n
     assert reply.topic.leaders == [f"{after.leaders[0]}:9000"]
 
 
+@pytest.mark.long
 async def test_a_deleted_topic_is_gone_from_every_disk(nodes) -> None:
     info = await nodes.topic(partitions=2)
     client = await nodes[info.leaders[0]].connect()
@@ -134,6 +136,7 @@ async def test_a_deleted_topic_is_gone_from_every_disk(nodes) -> None:
         await client.call(m.DescribeTopic, "t")
 
 
+@pytest.mark.long
 async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(nodes) -> None:
     info = await nodes.topic(partitions=1)
     away = other_than(nodes, *info.leaders)

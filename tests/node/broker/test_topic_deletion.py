@@ -236,6 +236,7 @@ async def test_a_deletion_does_not_wait_for_a_slow_removal(node, client, db) -> 
     assert folders(node) == ["2-0"]
 
 
+@pytest.mark.long
 async def test_a_start_finishes_a_removal_that_a_stop_has_interrupted(node, db) -> None:
     await db.create_topic("wide", 16)
     async with trio.open_nursery() as nursery:

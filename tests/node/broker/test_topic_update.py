@@ -202,6 +202,7 @@ async def test_the_dead_letter_topic_follows_up_and_down(autojump_clock):
             await db.create_topic("t", replication=1)
 
 
+@pytest.mark.long
 async def test_a_more_durable_dead_letter_topic_is_not_lowered(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         await db.create_topic("t", replication=1)

@@ -93,6 +93,7 @@ def test_the_window_respects_the_limit() -> None:
     assert len(busiest_window(at(*range(500)), 100)) == 100
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 10**9), min_size=1, max_size=50), st.integers(1, 100_000))
 def test_due_times_keep_the_relative_spacing(times_ms: list[int], span_ms: int) -> None:
     entries = [Entry(str(n), time, "") for n, time in enumerate(sorted(times_ms))]

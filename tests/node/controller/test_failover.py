@@ -16,6 +16,7 @@ from tests.support.fixtures import fixture_of
 cluster = fixture_of(nodes, "a", "b", "c")
 
 
+@pytest.mark.long
 async def test_started_nodes_become_alive_and_keep_their_leases(cluster) -> None:
     for name in "abc":
         assert cluster.state(name) is NodeState.ALIVE
@@ -24,6 +25,7 @@ async def test_started_nodes_become_alive_and_keep_their_leases(cluster) -> None
         assert all(node.heartbeats.held for node in cluster.running)
 
 
+@pytest.mark.long
 async def test_a_dead_nodes_partitions_fail_over_with_the_same_isr(cluster) -> None:
     topic = await cluster.topic(partitions=30)
     raft_leader = await cluster.leader()
@@ -41,6 +43,7 @@ async def test_a_dead_nodes_partitions_fail_over_with_the_same_isr(cluster) -> N
         assert now.leaders[p] in topic.isrs[p]
 
 
+@pytest.mark.long
 async def test_failover_is_quick_when_the_controller_itself_dies(cluster) -> None:
     await cluster.topic(partitions=30)
     victim = await cluster.leader()
@@ -49,6 +52,7 @@ async def test_failover_is_quick_when_the_controller_itself_dies(cluster) -> Non
     assert took_s < 3.5
 
 
+@pytest.mark.long
 async def test_the_best_log_wins_over_the_preferred_replica(cluster) -> None:
     topic = await cluster.topic()
     first, second, third = topic.replicas[0]
@@ -59,6 +63,7 @@ async def test_the_best_log_wins_over_the_preferred_replica(cluster) -> None:
     assert cluster.now().leaders[0] == third
 
 
+@pytest.mark.long
 async def test_replicas_are_fenced_before_an_election(cluster) -> None:
     topic = await cluster.topic()
     first, *others = topic.replicas[0]
@@ -70,6 +75,7 @@ async def test_replicas_are_fenced_before_an_election(cluster) -> None:
         )
 
 
+@pytest.mark.long
 async def test_a_partition_has_no_leader_until_enough_replicas_respond(cluster) -> None:
     topic = await cluster.topic()
     first, second, third = topic.replicas[0]
@@ -82,6 +88,7 @@ async def test_a_partition_has_no_leader_until_enough_replicas_respond(cluster) 
     await cluster.until(lambda: cluster.now().leaders[0] == second)
 
 
+@pytest.mark.long
 async def test_failing_elections_do_not_starve_others(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -102,6 +109,7 @@ async def test_failing_elections_do_not_starve_others(
         await cluster.until(lambda: cluster.now().epochs[0] > before.epochs[0])
 
 
+@pytest.mark.long
 async def test_a_quick_restart_forces_a_new_epoch(cluster) -> None:
     topic = await cluster.topic(partitions=10)
     raft_leader = await cluster.leader()
@@ -120,6 +128,7 @@ async def test_a_quick_restart_forces_a_new_epoch(cluster) -> None:
     )
 
 
+@pytest.mark.long
 async def test_an_isolated_node_loses_its_lease_before_failover(cluster) -> None:
     await cluster.topic(partitions=10)
     raft_leader = await cluster.leader()
@@ -138,6 +147,7 @@ async def test_an_isolated_node_loses_its_lease_before_failover(cluster) -> None
     assert lost == [False, True]
 
 
+@pytest.mark.long
 async def test_a_node_that_gets_no_heartbeat_responses_is_replaced(cluster) -> None:
     await cluster.topic(partitions=10)
     raft_leader = await cluster.leader()
@@ -151,6 +161,7 @@ async def test_a_node_that_gets_no_heartbeat_responses_is_replaced(cluster) -> N
     await cluster.until(lambda: deaf.heartbeats.held)
 
 
+@pytest.mark.long
 async def test_an_isolated_controller_loses_its_own_lease_before_failover(cluster) -> None:
     await cluster.topic(partitions=10)
     raft_leader = await cluster.leader()
@@ -189,6 +200,7 @@ async def test_a_controller_that_stalls_often_still_detects_failures(cluster, cl
     assert victim.name not in cluster.now().leaders
 
 
+@pytest.mark.long
 async def test_a_rejected_leader_triggers_one_election(cluster) -> None:
     topic = await cluster.topic()
     leader = cluster[topic.leaders[0]]
@@ -200,6 +212,7 @@ async def test_a_rejected_leader_triggers_one_election(cluster) -> None:
     assert cluster.now().epochs[0] == 2
 
 
+@pytest.mark.long
 async def test_recreating_a_smaller_topic_during_an_election_crashes_no_node(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +236,7 @@ async def test_recreating_a_smaller_topic_during_an_election_crashes_no_node(
         assert all(node.heartbeats.held for node in cluster.running)
 
 
+@pytest.mark.long
 async def test_failover_works_with_the_longest_node_names(autojump_clock: MockClock) -> None:
     """Long names split the election results over more commands."""
     names = [name * NAME_CHARS_MAX for name in "abc"]

@@ -95,6 +95,7 @@ async def findings(db):
     return [one for one in (*status.problems, *status.notices) if one.kind == KIND]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("clock")
 @pytest.mark.parametrize("is_required", [False, True])
 async def test_a_crowded_rack_is_a_notice_unless_redundancy_is_required(is_required):
@@ -149,6 +150,7 @@ async def test_a_topic_that_was_created_while_a_rack_was_down_is_spread_afterwar
         assert "n4" in nodes.any.view.topics["new"].isrs[0]
 
 
+@pytest.mark.long
 async def test_a_removal_warns_once_of_what_it_leaves_at_risk(clock, caplog):
     async with cluster(clock) as nodes, nodes.library() as db:
         await until_healthy(db, 3)
@@ -159,6 +161,7 @@ async def test_a_removal_warns_once_of_what_it_leaves_at_risk(clock, caplog):
     assert warning.startswith("once n3 is removed, the loss of machine n1 would stop the whole")
 
 
+@pytest.mark.long
 async def test_a_drain_says_why_it_waits(clock, caplog):
     async with cluster(clock) as nodes, nodes.library() as db:
         await until_healthy(db, 3)

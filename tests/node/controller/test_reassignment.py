@@ -88,6 +88,7 @@ async def test_a_peer_address_cannot_be_used_twice(cluster) -> None:
     await cluster.operations.add_node("e", "d:1")
 
 
+@pytest.mark.long
 async def test_a_cluster_of_one_gains_voters_and_replicas(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a") as cluster:
         await cluster["a"].metadata.submit(CreateTopic("t", 4))
@@ -152,6 +153,7 @@ async def test_a_node_with_immovable_replicas_can_be_drained_but_not_removed(clu
     await cluster.until(lambda: _balanced(cluster), 60)
 
 
+@pytest.mark.long
 async def test_replication_can_be_lowered_and_raised(cluster) -> None:
     await cluster.topic(partitions=12)
     await cluster.operations.set_replication("t", 2)
@@ -379,6 +381,7 @@ async def test_a_node_does_not_lead_while_its_clock_is_skewed(cluster) -> None:
     await cluster.until(lambda: _balanced(cluster), 60)
 
 
+@pytest.mark.long
 async def test_a_controller_with_a_skewed_clock_transfers_raft_leadership(cluster) -> None:
     await cluster.topic(partitions=10)
     raft_leader = await cluster.leader()
@@ -390,6 +393,7 @@ async def test_a_controller_with_a_skewed_clock_transfers_raft_leadership(cluste
     await cluster.until(lambda: not raft_leader.metadata.is_leader)
 
 
+@pytest.mark.long
 async def test_an_unclean_election_needs_an_operator(cluster) -> None:
     topic = await cluster.topic(replication=2)
     first, second = topic.replicas[0]

@@ -132,6 +132,7 @@ async def test_a_standalone_node_reports_a_hung_write_and_confirms_nothing(node,
     assert await ready(node) == (200, b"READY")
 
 
+@pytest.mark.long
 async def test_a_raft_entry_commits_only_once_a_followers_disk_has_it(nodes, disks):
     leader = await nodes.raft_leader()
     for node in nodes.running:

@@ -109,6 +109,7 @@ async def test_the_key_can_be_used_again_but_its_reserved_ids_cannot(autojump_cl
         assert await replayed(db, key="gone") == {"new": b"back"}
 
 
+@pytest.mark.long
 @HOW
 async def test_the_bytes_leave_after_the_delay_and_nothing_else_changes(autojump_clock, how):
     async with filled(autojump_clock) as (node, db):

@@ -92,6 +92,7 @@ async def test_letters_are_selected_by_id_and_group(clock):
             await db.dlq.retry("typo")
 
 
+@pytest.mark.long
 async def test_events_that_fail_again_during_a_paced_retry_are_retried_once(clock):
     async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
         names = await publish(db, 10)
@@ -224,6 +225,7 @@ async def test_letters_of_a_group_that_moved_to_kafka_stay_listed(clock):
         assert await listed(db) == names
 
 
+@pytest.mark.long
 async def test_republishing_repeats_a_retry_once_and_only_for_its_group(clock):
     async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
         await db.create_topic("lost", **ONCE)

@@ -83,6 +83,7 @@ async def test_a_block_that_ends_is_acked_unless_it_has_learnt_of_the_stop(db, a
     assert told.stopped_by == "anonymous"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "stop"])
 async def test_a_stop_outlasts_a_restart_with_its_key_and_is_told_again(node, db, monkeypatch, how):
     await publish(db, "ab")

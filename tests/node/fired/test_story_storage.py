@@ -127,6 +127,7 @@ async def test_a_story_holds_only_the_newest_failures_of_many_groups(clock, monk
         ]
 
 
+@pytest.mark.long
 async def test_a_withdrawal_from_more_groups_than_a_record_holds_is_refused(clock):
     async with topic_broker(clock, **NODE) as (node, _), node.library() as db:
         await queue_up(db)

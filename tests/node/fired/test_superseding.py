@@ -231,6 +231,7 @@ async def test_below_level_5_until_is_refused_and_late_calls_are_stored(autojump
             assert await drained(db) == [b"late"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [{"replace": True}, {"if_pending": "keep"}], ids=str)
 @pytest.mark.parametrize("size", [1, 60], ids=["fired singly", "fired together"])
 async def test_a_batch_searches_the_log_once_for_events_that_fired_nearby(

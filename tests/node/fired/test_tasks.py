@@ -63,6 +63,7 @@ async def test_a_key_narrows_a_name(db):
     assert await listed(db.pending("t", task="mail", key="a")) == ["e0", "e6"]
 
 
+@pytest.mark.long
 async def test_a_rare_name_is_found_beyond_empty_pages(db, monkeypatch):
     monkeypatch.setattr(pending, "_STEP_NAMES", 2)
     await plan(db, 100, schedule_ts=LATER)
@@ -73,6 +74,7 @@ async def test_a_rare_name_is_found_beyond_empty_pages(db, monkeypatch):
     assert await db.cancel_where("t", task="rare") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("others", [0, 400])
 @pytest.mark.parametrize("key", [None, "k"])
 async def test_queued_jobs_are_withdrawn_by_name_only_if_asked(db, key, others):
@@ -103,6 +105,7 @@ async def test_an_invalid_name_selects_nothing(db, task):
         await db.dlq.purge("t", task=task)
 
 
+@pytest.mark.long
 async def test_dead_letters_are_selected_by_name_reason_and_time(node, db):
     await plan(db, 6)
     async with consume(db) as events:

@@ -45,6 +45,7 @@ async def test_only_the_withdrawn_event_is_left_out(autojump_clock, mode, member
         assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_a_withdrawal_outlasts_a_crash_a_reset_and_a_checkpoint(node, db):
     await drained(db)
     await queue_up(db)
@@ -56,6 +57,7 @@ async def test_a_withdrawal_outlasts_a_crash_a_reset_and_a_checkpoint(node, db):
         await db.reset_group("t", "g", to="earliest")
 
 
+@pytest.mark.long
 @anywhere
 async def test_the_outcome_says_whether_any_group_had_started(autojump_clock, start):
     async with start(autojump_clock) as db:
@@ -81,6 +83,7 @@ async def test_a_client_that_does_not_answer_keeps_its_events(autojump_clock):
         assert await withdraw(db) == "already_fired"
 
 
+@pytest.mark.long
 async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(node, db):
     await drained(db)
     await node.stop()
@@ -102,6 +105,7 @@ async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(node,
             assert await drain(events) == "ac"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", ["crash", "reset"])
 async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, loss):
     async with topic_broker(autojump_clock) as (node, raw), node.library(timeout_s=1) as db:
@@ -185,6 +189,7 @@ async def test_withdrawal_over_http(autojump_clock, start):
         assert (await api.get("/topics/t/story", message_id="e1"))["withdrawn"]
 
 
+@pytest.mark.long
 async def test_stopping_retries_counts_them_in_a_dry_run_and_leaves_running_events(autojump_clock):
     async with on_one_node(autojump_clock) as db:
         await queue_up(db, "abc")
@@ -198,6 +203,7 @@ async def test_stopping_retries_counts_them_in_a_dry_run_and_leaves_running_even
             assert await drain(events) == "b"
 
 
+@pytest.mark.long
 async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(node, db):
     await queue_up(db, "ab")
     async with consume(db, mode="shared") as events:

@@ -97,6 +97,7 @@ async def test_idle_replays_are_bounded_and_resume_after_an_eviction(clock):
         assert seen == [f"e{n}" for n in range(24)]
 
 
+@pytest.mark.long
 async def test_unread_kafka_fetches_are_bounded(autojump_clock):
     async with kafka_broker(autojump_clock, **SMALL) as (node, db, raw):
         for _ in range(3):

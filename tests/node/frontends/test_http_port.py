@@ -105,6 +105,7 @@ class LargePage(probes.Endpoints):
             self.sent.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ended_by", ["shutdown", "timeout"])
 async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypatch):
     monkeypatch.setattr(exchange, "SEND_TIMEOUT_S", 0.2 if ended_by == "timeout" else 600)
@@ -125,6 +126,7 @@ async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypat
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_an_idle_connection_is_closed_after_the_configured_time():
     async with trio.open_nursery() as nursery:
         address = await nursery.start(

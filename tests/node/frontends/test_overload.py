@@ -111,6 +111,7 @@ async def test_publishes_in_flight_are_bounded_while_the_disk_hangs(clock: MockC
             await client.reply(request)
 
 
+@pytest.mark.long
 async def test_small_requests_in_flight_are_bounded_while_the_disk_hangs(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,6 +60,7 @@ async def crashes(node, poison, *, concurrency=1, topics=("t",), addresses=("",)
     return life.cancel_called
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("concurrency", "partitions"), [(1, 1), (8, 1), (8, 3)])
 async def test_events_that_kill_workers_are_dead_lettered_alone(
     autojump_clock, concurrency, partitions
@@ -78,6 +79,7 @@ async def test_the_buffer_of_a_crashed_worker_is_cancelled_as_a_retry(autojump_c
         assert await outcome(db) == (1, [])
 
 
+@pytest.mark.long
 async def test_a_crash_counts_if_the_lease_ends_before_the_wait_for_a_reconnect(autojump_clock):
     async with queue(autojump_clock, 5, max_attempts=1, ack_timeout_ms=300) as (node, db):
         died = [await crashes(node, {"3"}) for _ in range(5)]
@@ -96,6 +98,7 @@ async def test_isolation_spans_the_nodes_of_a_cluster(autojump_clock):
         assert await outcome(db) == (0, ["5"])
 
 
+@pytest.mark.long
 async def test_a_crash_is_not_blamed_on_another_topic(autojump_clock):
     async with queue(autojump_clock, 1, max_attempts=1) as (node, db):
         await db.create_topic("u", max_attempts=1)
@@ -106,6 +109,7 @@ async def test_a_crash_is_not_blamed_on_another_topic(autojump_clock):
         assert await outcome(db, "u") == (0, ["poison"])
 
 
+@pytest.mark.long
 async def test_failures_by_crash_survive_a_node_restart(autojump_clock):
     async with queue(autojump_clock, 1, max_attempts=2) as (node, db):
         for _ in range(2):
@@ -198,6 +202,7 @@ async def test_a_member_that_polls_gets_the_buffer_of_a_busy_member(autojump_clo
         assert (await polling.receive(timeout=0)).message_id == "3"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("mode", "partitions"), [("shared", 1), ("shared", 4), ("ordered", 4)])
 async def test_idle_members_get_the_buffer_of_a_busy_member(autojump_clock, mode, partitions):
     attempts = []
@@ -240,6 +245,7 @@ async def test_an_event_does_not_expire_early_after_a_clock_step_back(autojump_c
         assert (await events.receive(timeout=5)).attempt == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("max_runtime", "limit_s"), [(None, 10), (3, 3), (25, 25)])
 async def test_a_lease_is_renewed_up_to_the_maximum_runtime(autojump_clock, max_runtime, limit_s):
     async with (
@@ -366,6 +372,7 @@ async def test_a_shutdown_that_cancels_tasks_in_turn_uses_no_attempt(autojump_cl
         assert await outcome(db) == (1, [])
 
 
+@pytest.mark.long
 async def test_an_event_that_was_only_reserved_is_never_blamed_for_a_crash(autojump_clock):
     async def die_after_starting_one(node):
         with trio.CancelScope() as life:

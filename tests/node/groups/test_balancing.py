@@ -18,6 +18,7 @@ missing = st.dictionaries(st.sampled_from(NODES), groups)
 assignments = st.dictionaries(st.integers(0, 24), st.sampled_from(MEMBERS))
 
 
+@pytest.mark.long
 @settings(max_examples=60, deadline=None)
 @given(leaders, groups, assignments, missing)
 def test_each_partition_has_one_owner_that_reaches_its_leader_if_possible(

@@ -40,6 +40,7 @@ async def test_free_slots_work_while_killed_jobs_run_again(node, db):
         assert len(fleet.starts) == 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [1, 2])
 async def test_a_job_that_outlasts_its_crashes_no_longer_runs_alone(node, db, workers):
     await db.publish_many("t", jobs([LONG_S], "killed"))
@@ -79,6 +80,7 @@ async def test_an_isolated_event_runs_although_no_worker_is_ever_empty(node, db)
         assert "killed0" in fleet.starts
 
 
+@pytest.mark.long
 async def test_an_isolated_event_does_not_keep_others_in_a_busy_worker(node, db):
     await isolate(node, db, [1])
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)
@@ -116,6 +118,7 @@ async def test_a_worker_goes_on_while_its_long_job_keeps_an_isolated_event_out(n
         assert "killed0" in fleet.starts
 
 
+@pytest.mark.long
 async def test_an_isolated_event_goes_to_an_empty_worker(node, db):
     await isolate(node, db, [1])
     await db.update_group("t", "g", backoff_ms=3000, backoff_max_ms=3000)

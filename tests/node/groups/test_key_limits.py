@@ -36,6 +36,7 @@ async def test_a_group_and_a_story_say_what_waits_until_the_limit_is_removed(clo
         assert ids(await client.drain(100)) == ["a1"]
 
 
+@pytest.mark.long
 async def test_evicted_events_are_read_from_disk_and_keep_their_order_and_rate(clock, monkeypatch):
     monkeypatch.setattr(key_lines, "LINE_MAX", 8)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client), node.library() as db:

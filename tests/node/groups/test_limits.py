@@ -54,6 +54,7 @@ def backlog(count: int, key: bytes | None = None) -> list[Event]:
     return [Event(payload=b"", key=key) for _ in range(count)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rate", "seconds"), [(0.1, 95), (2, 9.75), (300, 1)])
 async def test_the_rate_holds_for_all_members_together(clock, rate, seconds):
     calls = Calls()

@@ -102,6 +102,7 @@ async def test_an_urgent_event_leaves_a_worker_that_is_busy_with_another_topic(n
             assert f"urgent{n}" in fleet.starts
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_an_urgent_event_is_next_although_all_workers_were_busy(node, db):
     await db.create_topic("urgent")
@@ -227,6 +228,7 @@ async def test_slow_handlers_of_equal_priority_take_turns(node, db):
         assert 9 <= sum(name.startswith("other") for name in fleet.starts) <= 11
 
 
+@pytest.mark.long
 async def test_a_node_that_does_not_answer_delays_a_less_urgent_event_once(node, db, monkeypatch):
     await db.create_topic("urgent")
     async with fleet_of(node) as fleet:
@@ -288,6 +290,7 @@ async def test_released_workers_pass_a_lone_urgent_event_at_no_fixed_pace(node, 
         assert len({later - earlier for earlier, later in pairwise(moved_at)}) > 3
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("any_workers")
 async def test_nothing_moves_while_all_workers_are_in_long_jobs(node, db, sent):
     async with fleet_of(node) as fleet:

@@ -33,6 +33,7 @@ def deliveries(node):
     return next(one for one in node.partitions() if one.id.topic == "t").deliveries
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("keys", "rate"), [(100, 5), (2, 10_000)])
 async def test_keys_that_are_far_from_their_rate_need_no_claims(db, calls, keys, rate):
     await limited(db, key_rate=rate)

@@ -32,6 +32,7 @@ async def delivering(db, group, *topics):
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("group", "urgent", "later"), QUEUES)
 async def test_a_priority_is_resumed_alone_while_its_queue_is_paused(
     node, db, group, urgent, later

@@ -91,6 +91,7 @@ async def test_a_filling_disk_raises_one_alert(clock, days, alert):
         assert await alerts_of(node, 16) == {alert}
 
 
+@pytest.mark.long
 async def test_a_full_disk(clock):
     async with topic_broker(clock, **HTTP) as (node, _):
         node.disk.capacity = node.disk.used_bytes
@@ -109,6 +110,7 @@ async def test_a_pinned_log(clock, monkeypatch):
         assert "LogPinned" in await alerts_of(node, 16)
 
 
+@pytest.mark.long
 async def test_a_dead_letter(clock):
     async with broker(clock, **HTTP) as node, node.library() as db:
         await db.create_topic("t")

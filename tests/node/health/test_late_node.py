@@ -33,6 +33,7 @@ async def problems(db):
     return {one.kind: one for one in (await db.cluster.status()).problems}
 
 
+@pytest.mark.long
 async def test_slow_commits_are_a_problem_once_sustained_and_until_they_end(clock):
     async with serving(clock) as (node, db):
         await schedule(node, db, 80, every_ms=1000)

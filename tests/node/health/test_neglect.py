@@ -108,6 +108,7 @@ async def test_a_postponed_event_that_pins_the_log_is_named(pinned):
     assert "delete" not in message
 
 
+@pytest.mark.long
 async def test_a_slow_read_does_not_hide_a_pinned_log(pinned):
     before = await problems(pinned)
     with pinned.threads.held("read_on_loop"):

@@ -267,6 +267,7 @@ async def test_the_journal_is_trimmed_by_age(node, client):
     assert events_in_files(node.disk.copy()) == len(IDS)
 
 
+@pytest.mark.long
 async def test_the_journal_is_trimmed_by_size(clock, monkeypatch):
     monkeypatch.setattr(commit_loop, "_TRIM_BYTES", 4000)
     async with topic_broker(clock) as (node, client):

@@ -118,6 +118,7 @@ async def test_a_leader_only_command_is_not_forwarded_to_the_next_leader(cluster
     assert "late" not in (await old.metadata.read()).topics
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("from_leader", [True, False])
 async def test_the_majority_elects_a_leader_after_a_one_way_partition(
     cluster, from_leader: bool
@@ -261,6 +262,7 @@ async def test_an_isolated_non_voter_discovers_a_leader_that_joined_later(cluste
     await until(lambda: cut_off.metadata.leader == "e", every_s=0.05)
 
 
+@pytest.mark.long
 async def test_a_restarted_node_discovers_a_leader_that_joined_later(cluster) -> None:
     while "c" not in cluster["a"].metadata.view.nodes:  # noqa: ASYNC110 - until it has enrolled
         await trio.sleep(0.05)
@@ -273,6 +275,7 @@ async def test_a_restarted_node_discovers_a_leader_that_joined_later(cluster) ->
     assert away.metadata.leader == "d"
 
 
+@pytest.mark.long
 async def test_a_cluster_of_one_grows_to_three_and_shrinks_again(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a") as cluster:
         await cluster["a"].metadata.submit(CreateTopic("t", 1))
@@ -339,6 +342,7 @@ async def test_the_leader_cannot_be_removed(cluster) -> None:
         await leader.metadata.submit(RemoveNode(leader.name))
 
 
+@pytest.mark.long
 async def test_a_non_voter_accepts_commands_but_does_not_count_for_the_majority(cluster) -> None:
     await cluster["a"].metadata.submit(AdmitNode("d", "d:1", "r1"))
     cluster.add("d").set_up("abc", joins=True)

@@ -96,6 +96,7 @@ async def test_a_machine_is_recorded_once_the_upgrade_is_finalized(autojump_cloc
         assert [node.machine for node in (await db.cluster.status()).nodes] == ["m"] * 4
 
 
+@pytest.mark.long
 async def test_replication_can_change_before_finalizing(autojump_clock):
     async with mixed(autojump_clock, old=["n1"]) as nodes, nodes.library() as db:
         for name in ("t", "t.dlq"):

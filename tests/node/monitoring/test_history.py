@@ -46,6 +46,7 @@ async def test_an_exception_is_a_failure_even_if_it_uses_no_attempt(autojump_clo
         assert totals((await api.get("/history", topic="t"))["periods"]) == [1, 1, 0, 1]
 
 
+@pytest.mark.long
 async def test_the_history_is_bounded_and_shows_only_visible_topics(autojump_clock, monkeypatch):
     monkeypatch.setattr(history, "_TOPICS_MAX", 2)
     async with secured_broker(autojump_clock) as (node, admin), trio.open_nursery() as nursery:

@@ -85,6 +85,7 @@ def test_snapshots_share_a_large_journal_and_stay_exact_through_a_checkpoint():
     assert timers.counts.reader().count(axes).tolist() == [count - 5, count]
 
 
+@pytest.mark.long
 def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
     monkeypatch.setattr("chronosdb.node.partition.views.due_counts._RECOUNT_EVENTS", 10_000)
     store = MemoryKV()

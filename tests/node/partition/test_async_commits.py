@@ -33,6 +33,7 @@ async def publish_some(client: RawClient, count: int = 30, payload: bytes = b"x"
         await client.publish(event(f"e{client.number()}", payload=payload))
 
 
+@pytest.mark.long
 async def test_an_asynchronous_commit_survives_a_power_cut(node, client, started):
     await publish_some(client)
     started.clear()
@@ -43,6 +44,7 @@ async def test_an_asynchronous_commit_survives_a_power_cut(node, client, started
     assert (await (await node.connect()).get("last")).offset == 30
 
 
+@pytest.mark.long
 async def test_large_groups_use_threads(client, started):
     await publish_some(client, payload=bytes(ENTRY_BYTES_MAX))
     assert not started
@@ -86,6 +88,7 @@ async def test_an_unfinished_fsync_is_reported_and_holds_up_a_trim(node, client,
     assert "unlink" in repr(calls)
 
 
+@pytest.mark.long
 async def test_threads_are_used_for_a_minute_after_a_write_has_blocked(
     node, client, clock, started
 ):
@@ -101,6 +104,7 @@ async def test_threads_are_used_for_a_minute_after_a_write_has_blocked(
     assert started
 
 
+@pytest.mark.long
 async def test_partitions_that_are_ready_together_do_not_sync_one_after_another(clock, started):
     async with topic_broker(clock, partitions=8) as (node, client):
         await publish_some(client)

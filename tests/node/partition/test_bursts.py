@@ -25,6 +25,7 @@ async def test_an_id_that_keeps_changing_fires_once_per_max_wait(clock):
         assert [one.payload async for one in db.replay("t", by="fired")] == [b"3", b"7"]
 
 
+@pytest.mark.long
 async def test_the_effects_of_one_transaction_inherit_and_keep(clock):
     async with topic_broker(clock) as (node, _), node.library() as db:
         async with db.transaction() as tx:

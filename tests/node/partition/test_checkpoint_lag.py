@@ -48,6 +48,7 @@ async def test_events_fire_and_are_acked_at_the_limit(clock):
             await client.ack(got)
 
 
+@pytest.mark.long
 async def test_the_client_library_waits_for_the_checkpoint(clock):
     async with topic_broker(clock, **SMALL) as (node, client), node.library() as db:
         async with trio.open_nursery() as nursery:
@@ -59,6 +60,7 @@ async def test_the_client_library_waits_for_the_checkpoint(clock):
         assert await db.get("t", "late") is not None
 
 
+@pytest.mark.long
 async def test_nothing_is_refused_while_checkpoints_keep_up(clock):
     async with topic_broker(clock, **SMALL) as (node, client):
         node.threads.delay_s = lambda: 0.001

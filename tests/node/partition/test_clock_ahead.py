@@ -61,6 +61,7 @@ async def test_an_id_expires_at_the_end_of_its_window(clock):
         assert not await is_remembered(client, "a")
 
 
+@pytest.mark.long
 @HOW
 async def test_the_jump_does_not_age_earlier_events(clock, how):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):

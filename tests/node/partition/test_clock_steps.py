@@ -95,6 +95,7 @@ async def test_a_step_forward_ends_no_lease(clock):
         await client.ack(again)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarted", [False, True])
 async def test_a_step_back_does_not_delay_leases_or_retries(clock, restarted):
     async with topic_broker(clock, topic={"ack_timeout_ms": 30_000}) as (node, client):

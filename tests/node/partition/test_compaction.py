@@ -210,6 +210,7 @@ async def test_the_log_stays_within_three_times_its_live_size(node, db):
         assert log.end_lsn - log.start_lsn < 3 * live + 3000
 
 
+@pytest.mark.long
 async def test_an_erased_key_leaves_a_compacted_topic(autojump_clock):
     async with broker(autojump_clock, erasure_delay_ms=0, **NODE) as node, node.library() as db:
         await db.create_topic("t", **COMPACT)
@@ -248,6 +249,7 @@ async def test_settings_are_checked_and_a_long_dedup_window_is_pointed_out(autoj
             await db.create_topic("t", cleanup="compact")
 
 
+@pytest.mark.long
 async def test_a_backup_of_a_compacted_log_restores(autojump_clock):
     async with source(autojump_clock, 1, COMPACT, **NODE) as (_, db, vault):
         await update(db)

@@ -112,6 +112,7 @@ def test_merges_keep_up_with_new_tables():
     assert len(index._saved.filters) <= 16
 
 
+@pytest.mark.long
 def test_new_ids_are_rarely_looked_up_in_the_store(monkeypatch):
     index, store = filled(6, 10_000)
     assert index.find([b"%d" % n for n in range(0, 60_000, 7)]) == list(range(0, 60_000, 7))

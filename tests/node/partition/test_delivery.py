@@ -107,6 +107,7 @@ async def test_no_credit_no_delivery(client):
     assert (await client.next_event()).message_id == "a"
 
 
+@pytest.mark.long
 async def test_large_and_many_events_arrive_whole(client):
     payloads = [bytes([i]) * (700_000 + i) for i in range(6)] + [b"x" * (4 << 20)]
     for i, payload in enumerate(payloads):

@@ -207,6 +207,7 @@ async def test_an_fsync_of_the_metadata_that_finds_no_space_ends_the_node(clock)
         await node.crash()
 
 
+@pytest.mark.long
 async def test_when_even_the_reserve_is_used_up_acks_and_timers_wait(clock):
     async with topic_broker(clock, **SMALL) as (node, client):
         await client.publish(*(event(f"e{i}") for i in range(1000)))

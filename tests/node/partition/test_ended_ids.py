@@ -62,6 +62,7 @@ async def test_a_long_timer_is_known_for_the_window_after_it_ends(clock, how, to
                 assert again.state == state
 
 
+@pytest.mark.long
 @HOW
 async def test_a_long_timer_is_forgotten_when_that_window_has_passed(clock, how):
     async with topic_broker(clock, topic=WINDOW, **NODE) as (node, client):
@@ -73,6 +74,7 @@ async def test_a_long_timer_is_forgotten_when_that_window_has_passed(clock, how)
             assert await db.get("t", "cancelled") is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("payload", "when"),
     [
@@ -93,6 +95,7 @@ async def test_any_other_event_takes_the_id_and_reserves_it(clock, payload, when
                 await db.publish("t", b"third", message_id="fired")
 
 
+@pytest.mark.long
 async def test_a_batch_may_repeat_an_ended_event_and_arm_its_id_again(clock):
     async with topic_broker(clock, topic=WINDOW, **NODE) as (node, client):
         await end_long_timers(node, client)
@@ -103,6 +106,7 @@ async def test_a_batch_may_repeat_an_ended_event_and_arm_its_id_again(clock):
         assert [one.duplicate for one in placed] == [True, False, True]
 
 
+@pytest.mark.long
 async def test_a_transaction_follows_the_same_rule(clock):
     async with topic_broker(clock, topic=WINDOW, **NODE) as (node, client):
         await end_long_timers(node, client)

@@ -134,6 +134,7 @@ def test_a_file_of_records_that_were_replaced_is_not_used():
     indexed_log.check(indexed_log.by_due())
 
 
+@pytest.mark.long
 def test_small_files_are_merged():
     indexed_log = Indexed()
     for seed in range(60):

@@ -71,6 +71,7 @@ async def test_a_search_finds_events_that_the_indexer_has_not_reached(autojump_c
         assert await db.count_pending("t", key="k1") == 2
 
 
+@pytest.mark.long
 async def test_events_without_a_key_are_never_read_for_the_index(autojump_clock, monkeypatch):
     monkeypatch.setattr(key_index.KeyIndex, "read", None)
     async with broker(autojump_clock, **NODE) as node:
@@ -84,6 +85,7 @@ async def test_events_without_a_key_are_never_read_for_the_index(autojump_clock,
             await reopen(node, "restart")
 
 
+@pytest.mark.long
 async def test_a_log_from_before_the_index_is_indexed_with_right_answers_meanwhile(
     autojump_clock, reads, monkeypatch
 ):
@@ -104,6 +106,7 @@ async def test_a_log_from_before_the_index_is_indexed_with_right_answers_meanwhi
                 await trio.sleep(10)
 
 
+@pytest.mark.long
 async def test_an_index_that_lost_a_write_is_built_again(autojump_clock):
     async with broker(autojump_clock, **NODE) as node:
         async with node.library() as db:

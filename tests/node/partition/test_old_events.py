@@ -124,6 +124,7 @@ async def test_it_is_found_among_many_unknown_ids(aged):
     assert [one is not None for one in await aged.get_many("t", names)] == [False] * 300 + [True]
 
 
+@pytest.mark.long
 async def test_a_backlog_is_found_while_it_is_indexed_in_steps(node, aged, monkeypatch):
     await aged.publish_many("t", [Event(payload=b"", message_id=f"e{n}") for n in range(60)])
     await node.restart()

@@ -69,6 +69,7 @@ async def test_the_id_is_free_and_its_row_gone_a_window_after_the_event_fired(no
     assert saved_ids(node, "far")
 
 
+@pytest.mark.long
 async def test_a_late_or_repeated_change_after_the_window_reports_the_final_state(node, client):
     await client.publish(event("far", DUE_MS), event("called off", DUE_MS))
     await run_days(node, client, 20, "restart")
@@ -82,6 +83,7 @@ async def test_a_late_or_repeated_change_after_the_window_reports_the_final_stat
         assert reply.outcome == "already_fired"
 
 
+@pytest.mark.long
 async def test_a_reused_id_does_not_expire_with_its_first_event(node, client):
     await client.publish(event("far", DUE_MS))
     await run_days(node, client, 20, "restart")

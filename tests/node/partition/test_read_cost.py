@@ -125,6 +125,7 @@ async def test_backlogs_without_an_index_are_scanned_one_at_a_time(clock, monkey
         assert len(await client.events(3000)) == 3000
 
 
+@pytest.mark.long
 async def test_a_stalled_read_delays_no_other_topic(clock):
     async with cold(clock, scattered(1000)) as (node, client):
         await node.advance(30_000)
@@ -152,6 +153,7 @@ async def test_failed_deliveries(clock, monkeypatch, attempts):
         assert_cheap(reads, len(failed), factor=5)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", ["scheduled", "fired", "offset"])
 async def test_replay(clock, monkeypatch, by):
     rows = scattered()
@@ -164,6 +166,7 @@ async def test_replay(clock, monkeypatch, by):
         assert_cheap(reads, EVENTS)
 
 
+@pytest.mark.long
 async def test_listing_pending_events(clock, monkeypatch):
     rows = scattered()
     async with cold(clock, rows) as (node, _), node.library() as db:
@@ -174,6 +177,7 @@ async def test_listing_pending_events(clock, monkeypatch):
         assert reads.on_loop == 0
 
 
+@pytest.mark.long
 async def test_counting_by_key(clock, monkeypatch):
     async with cold(clock, scattered()) as (node, _), node.library() as db:
         reads = Reads(monkeypatch)
@@ -250,6 +254,7 @@ async def test_a_corrupt_index_file_is_rebuilt(clock, caplog):
         assert node.disk.read_file(path)[-1000:] == intact[-1000:]
 
 
+@pytest.mark.long
 async def test_the_index_gives_way_on_a_full_disk(clock):
     rows = scattered()
     async with cold(clock, rows, disk_reserve_bytes=1 << 20) as (node, client):

@@ -81,6 +81,7 @@ def test_the_limit_includes_the_object_overhead_of_small_records():
     assert taken < 1.5 * (1 << 20)
 
 
+@pytest.mark.long
 def test_small_records_leave_nothing_for_the_garbage_collector_to_scan():
     cached = CachedRecords(RecordCache(1 << 24), FIRST.log_id)
     before = len(gc.get_objects())

@@ -137,6 +137,7 @@ async def run_workload(node: Broker) -> list[str]:
     return ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stop", ["crash", "stop"])
 async def test_views_thrown_away_are_rebuilt_to_the_same_state(clock, stop):
     async with topic_broker(clock, checkpoint_interval_ms=5000) as (node, _):

@@ -23,6 +23,7 @@ async def pending(db):
     return [one.payload async for one in db.pending("t")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["pending", "fired", "cancelled"])
 async def test_a_duplicate_reports_its_state_and_can_be_replaced(node, db, state):
     first = await db.publish("t", b"old", message_id="a", after=0 if state == "fired" else 9)

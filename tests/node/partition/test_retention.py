@@ -212,6 +212,7 @@ async def test_events_that_fired_after_the_deleted_segments_are_carried(clock, h
         ]
 
 
+@pytest.mark.long
 @HOW
 async def test_a_replay_by_due_time_that_lost_events_to_retention_fails(clock, how):
     """The events were carried past the token's end LSN; a new replay finds them (I12)."""
@@ -299,6 +300,7 @@ async def test_retention_shorter_than_the_dedup_window_is_refused(clock):
         assert await client.create_topic("other", 1, retention_ms=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["stop", "crash", "delete"])
 async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(clock, end):
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client), trio.open_nursery() as n:

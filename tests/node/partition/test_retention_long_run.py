@@ -21,6 +21,7 @@ from tests.support.raw_client import event
 pytestmark = pytest.mark.usefixtures("steady")
 
 
+@pytest.mark.long
 async def test_a_stalled_partition_does_not_block_retention_of_others(clock):
     async with topic_broker(clock, partitions=2, topic=SHORT, **NODE) as (node, client):
         for partition in range(2):
@@ -70,6 +71,7 @@ async def test_carried_events_are_deleted_soon_after_they_fire(clock):
         assert log.end_lsn - log.start_lsn < 40_000
 
 
+@pytest.mark.long
 async def test_ids_expire_before_their_segments_are_deleted(clock, monkeypatch):
     monkeypatch.setattr(dedup_expiry, "_BACKLOG", 0)
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):

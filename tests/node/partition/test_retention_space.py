@@ -27,6 +27,7 @@ async def fill_up(client: RawClient) -> None:
         await client.publish(event(f"too much {n}", None, b"x" * 2000))
 
 
+@pytest.mark.long
 async def test_a_full_disk_is_freed(clock):
     """Carrying may use the reserve, and needs no new checkpoint if the last one is recent enough."""
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=100_000, **NODE) as (
@@ -45,6 +46,7 @@ async def test_a_full_disk_is_freed(clock):
         assert (await client.get("far 3")).state == "pending"
 
 
+@pytest.mark.long
 async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(clock):
     async with topic_broker(clock, topic=SHORT, disk_reserve_bytes=20_000, **NODE) as (
         node,

@@ -295,6 +295,7 @@ async def test_an_event_of_maximum_size_can_become_a_dead_letter(clock):
         assert (await client.next_event()).meta["message_id"] == "large"
 
 
+@pytest.mark.long
 async def test_a_dead_letter_is_retried_without_limit(clock):
     async with topic_broker(clock, topic={**FAST, "max_attempts": 1}) as (node, client):
         await client.create_topic("t.dlq", **FAST, max_attempts=1)

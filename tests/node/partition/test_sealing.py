@@ -51,11 +51,13 @@ async def test_a_quiet_topic_loses_its_events_when_they_are_past_retention(node,
     assert not on_disk(node, SECRET)
 
 
+@pytest.mark.long
 async def test_a_trickle_of_events_does_not_keep_the_old_ones(node, client):
     await days(node, client, 10, per_day=1)
     assert 6 <= first_offset(node) <= 7
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("due_ms", [None, START_MS + 12 * DAY_MS], ids=["cancelled", "fired"])
 async def test_a_carried_event_is_deleted_after_it_ends_in_an_idle_log(node, client, due_ms):
     await client.publish(event("a", FAR_MS, SECRET))

@@ -71,6 +71,7 @@ async def test_an_ack_of_a_delivery_from_before_a_restart_counts(node, client):
     assert [d.message_id for d in await client.drain(1000)] == ["c"]
 
 
+@pytest.mark.long
 async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(clock):
     """Check guarantee I4."""
     async with owner(clock) as one:

@@ -56,6 +56,7 @@ async def test_frames_to_a_disconnected_peer_are_dropped():
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.long
 async def test_a_slow_peer_costs_bounded_memory(a, hosts):
     hosts.cut("a", "b")
     assert a.peers.has_capacity("b")

@@ -154,6 +154,7 @@ def test_a_proof_cannot_be_replayed_or_reflected():
         outbound.conclude(msgspec.msgpack.encode(Verdict("", "", mac)))
 
 
+@pytest.mark.long
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_raise_only_handshake_errors(data):
     outbound = OutboundHandshake(A, "b", PEERS_OF_A, b"1" * 32)

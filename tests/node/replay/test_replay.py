@@ -196,6 +196,7 @@ async def test_a_replay_excludes_events_committed_after_it_began(clock: MockCloc
             assert sorted(e.message_id for e in found) == sorted(expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
 async def test_follow_streams_new_events_across_a_restart(clock: MockClock, by: str) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
@@ -243,6 +244,7 @@ async def test_follow_skips_events_before_a_future_start(clock: MockClock) -> No
             assert (await anext(replay)).message_id == "in"
 
 
+@pytest.mark.long
 async def test_groups_do_not_notice_a_replay(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         expected = await fill(db, 10)
@@ -393,6 +395,7 @@ async def test_time_order_is_limited_to_64_partitions_at_once(clock: MockClock) 
         assert await ids(apart) == [e.message_id for e in mine]
 
 
+@pytest.mark.long
 async def test_stream_limits_and_invalid_stream_requests(client) -> None:
     await client.publish(event("a"))
     for stream in range(MAX_REPLAYS):

@@ -115,6 +115,7 @@ async def test_a_replay_resumes_after_a_restart_between_any_two_events(clock: Mo
             assert found == expected, at
 
 
+@pytest.mark.long
 async def test_a_long_outage_fails_the_replay_and_its_token_resumes_it(
     clock: MockClock,
 ) -> None:
@@ -136,6 +137,7 @@ async def test_a_long_outage_fails_the_replay_and_its_token_resumes_it(
         assert [(event.partition, event.offset) for event in events] + rest == expected
 
 
+@pytest.mark.long
 async def test_cancelling_the_wait_for_an_event_loses_no_event(clock: MockClock) -> None:
     async with broker(clock) as node, Breaking(node, 700).client() as db:
         await fill(db)

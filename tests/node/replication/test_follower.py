@@ -218,6 +218,7 @@ async def test_followers_apply_the_leaders_retention_and_keep_pending_events(
         assert len(leader.timers.pending) == 1
 
 
+@pytest.mark.long
 async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         leader = await w.leader()
@@ -287,6 +288,7 @@ async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
         assert w["b"].replica_manager.repairs.quarantined == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("has_bad_disk", "trust"), [(False, Trust.UNVERIFIED), (True, Trust.INCOMPLETE)]
 )
@@ -373,6 +375,7 @@ async def test_a_new_empty_replica_is_a_witness(three) -> None:
     await three.leader(SECOND)
 
 
+@pytest.mark.long
 async def test_followers_do_not_pile_up_timers_that_have_fired(autojump_clock: MockClock) -> None:
     commit = CommitOptions(checkpoint_interval_ms=5000)
     async with world(autojump_clock, "a", "b", commit=commit) as w:
@@ -438,6 +441,7 @@ async def test_a_dropped_leader_does_not_wait_for_followers(two) -> None:
     assert deposed == [leader]
 
 
+@pytest.mark.long
 async def test_a_log_reset_waits_for_disk_space(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", **SMALL) as w:
         leader = await w.leader()

@@ -9,6 +9,7 @@ from chronosdb.node.partition.writing.proposals import Placement
 from tests.node.replication.cluster import FIRST, SMALL, START_MS, fill, publish, world
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("interval_ms", [500, 3_600_000])
 async def test_an_idle_follower_deletes_what_its_leader_deleted(autojump_clock, interval_ms):
     commit = CommitOptions(
@@ -25,6 +26,7 @@ async def test_an_idle_follower_deletes_what_its_leader_deleted(autojump_clock, 
         assert 0 < oldest.start.lsn <= w["a"].log().start_lsn < oldest.end.lsn
 
 
+@pytest.mark.long
 async def test_a_follower_with_lagging_checkpoints_commits_and_can_take_over(
     autojump_clock, monkeypatch
 ):

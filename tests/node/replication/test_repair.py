@@ -104,6 +104,7 @@ async def test_corruption_is_repaired_when_a_replica_opens(
         assert set(w.assignments[FIRST].isr) == {"a", "b", "c"}
 
 
+@pytest.mark.long
 async def test_a_follower_resumes_applying_after_a_repair(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c", log_options=SMALL) as w:
         await _filled(w, 60)

@@ -30,6 +30,7 @@ def test_a_definition_without_the_options_keeps_its_stored_bytes() -> None:
     assert len(msgspec.msgpack.decode(encode_spec(spec(every_ms=1000)))) == 6
 
 
+@pytest.mark.long
 async def test_stale_runs_expire(db) -> None:
     schedule = await db.schedules.put("s", "t", b"", every=60, expires_after="30s")
     assert schedule.expires_after == 30
@@ -44,6 +45,7 @@ async def test_invalid_options_are_refused(db, options) -> None:
         await db.schedules.put("s", "t", b"", every=60, **options)
 
 
+@pytest.mark.long
 async def test_a_run_is_skipped_until_the_previous_one_is_acked(db) -> None:
     schedule = await db.schedules.put("s", "t", b"", every=10, overlap="skip")
     starts = []
@@ -98,6 +100,7 @@ async def test_a_run_waits_for_every_group_unless_it_expires(db) -> None:
         assert second(await events.receive(), schedule) == 40
 
 
+@pytest.mark.long
 async def test_an_unfinished_run_is_remembered_through_an_edit_and_a_crash(
     db, chronos_broker
 ) -> None:

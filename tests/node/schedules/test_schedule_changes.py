@@ -44,6 +44,7 @@ async def test_a_pause_cancels_pending_events_and_resume_continues_from_now(one)
     assert occurrences(got) == [START_MS + n * SECOND_MS for n in range(71, 76)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("change", ["replaced", "paused"])
 async def test_occurrences_due_before_a_change_are_still_published(
     clock: MockClock, change: str
@@ -69,6 +70,7 @@ async def test_a_cancelled_occurrence_fires_if_resumed_in_time(one) -> None:
     assert occurrences(await one.receive_for(MINUTE_MS)) == [START_MS + MINUTE_MS]
 
 
+@pytest.mark.long
 async def test_a_deleted_schedule_fires_no_more(one) -> None:
     first = await one.put(every_ms=SECOND_MS)
     await one.receive_for(3 * SECOND_MS + 500)
@@ -82,6 +84,7 @@ async def test_a_deleted_schedule_fires_no_more(one) -> None:
     assert second.generation > first.generation
 
 
+@pytest.mark.long
 async def test_a_replacement_neither_repeats_nor_loses_occurrences(one) -> None:
     await one.put(cron="* * * * * *", payload=b"old")
     got = await one.receive_for(10 * SECOND_MS + 500)
@@ -217,6 +220,7 @@ async def test_a_pause_drops_only_the_delayed_events_that_fall_due_in_it(one, re
     assert [ms for ms in fired if ms < resumed_ms] == kept
 
 
+@pytest.mark.long
 async def test_a_schedule_whose_time_zone_was_removed_stops_but_can_be_deleted(
     one, monkeypatch: pytest.MonkeyPatch
 ) -> None:

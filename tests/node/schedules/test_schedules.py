@@ -33,6 +33,7 @@ from tests.support.schedule_owner import (
 one = fixture_of(owner)
 
 
+@pytest.mark.long
 async def test_an_interval_fires_on_the_millisecond(one) -> None:
     schedule = await one.put(every_ms=MINUTE_MS, key=b"k")
     got = await one.receive_for(5 * MINUTE_MS + 500)
@@ -63,6 +64,7 @@ async def test_events_are_published_shortly_before_they_are_due(one) -> None:
     assert (await one.client.get(first)).state == "pending"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("moment_ms", [0, LEAD_MS // 2, LEAD_MS + 500])
 async def test_a_crash_repeats_and_loses_nothing(one, moment_ms: int) -> None:
     await one.put(every_ms=SECOND_MS)
@@ -75,6 +77,7 @@ async def test_a_crash_repeats_and_loses_nothing(one, moment_ms: int) -> None:
     assert last > START_MS + moment_ms + 25 * SECOND_MS
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("window_ms", [0, 7 * DAY_MS])
 @pytest.mark.parametrize("away_ms", [SECOND_MS, 8 * DAY_MS])
 @pytest.mark.parametrize("is_deferred", [False, True])
@@ -111,6 +114,7 @@ async def test_an_unrecorded_occurrence_is_not_stored_again(
         assert occurrences(got) == [START_MS + MINUTE_MS, START_MS + 2 * MINUTE_MS]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("catch_up", "made_up"),
     [("all", 60), ("latest", 1), ("none", 0), (10 * MINUTE_MS, 10), (0, 0), (DAY_MS, 60)],
@@ -280,6 +284,7 @@ async def test_many_schedules_share_rounds(clock: MockClock) -> None:
         assert len({d.message_id for d in got}) == len(got) == 300
 
 
+@pytest.mark.long
 async def test_rejected_publishes_and_progress_commits_are_retried(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

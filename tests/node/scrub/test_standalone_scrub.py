@@ -38,6 +38,7 @@ def watch_reads(node):
 node = fixture_of(broker, **SCRUB)
 
 
+@pytest.mark.long
 async def test_corruption_is_logged_once_and_reported_until_it_is_gone(node, db, caplog):
     await fill(db)
     for path in segments(node)[:2]:
@@ -140,6 +141,7 @@ async def test_the_scrub_goes_on_with_a_full_disk(node, db):
     assert await corruption(db)
 
 
+@pytest.mark.long
 async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(node, db):
     await fill(db)
     with patch.object(Live, "valid", lambda _, due: due.where(due.offsets != 7)):

@@ -77,6 +77,7 @@ async def test_the_copies_go_and_everything_else_stays(site):
         assert (await db.restore_cancelled("t")).restored == 1
 
 
+@pytest.mark.long
 async def test_relayed_effects_are_not_kept_in_each_partition(clock):
     effect = Random(1).randbytes(100)
     async with broker(clock) as node:
@@ -159,6 +160,7 @@ async def test_status_says_that_the_cleaning_waits_for_disk_space(site):
         assert counts(node, [one.payload for one in published]) == {1}
 
 
+@pytest.mark.long
 async def test_the_cleaning_keeps_to_its_rate(clock, monkeypatch):
     monkeypatch.setattr(copies, "_RATE", 50_000)
     published = events("job", 20_000)
@@ -188,6 +190,7 @@ async def test_an_erasure_reaches_packed_segments(clock, erased_s):
         assert [one.history().log.packed_with(0) for one in node.partitions()] == [2, 2]
 
 
+@pytest.mark.long
 async def test_a_backup_goes_on_across_the_cleaning_and_is_cleaned_when_restored(autojump_clock):
     published = events("job")
     async with source(autojump_clock, 1) as (_, db, vault):

@@ -29,6 +29,7 @@ def offsets_read(monkeypatch):
     return offsets
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reader", ["shared", "keyed", "fair", "replay"])
 async def test_only_the_partition_that_has_an_event_reads_it(clock, offsets_read, reader):
     async with broker(clock) as node, node.library() as db:
@@ -120,6 +121,7 @@ async def test_a_new_partition_opens_without_reading_its_copy(clock):
         assert child.history().log.segments()[-1].nbytes < 2**21
 
 
+@pytest.mark.long
 async def test_a_new_partition_loads_no_timers_that_have_fired(clock, monkeypatch):
     loaded = []
     load_portion = Timers.load_portion

@@ -27,6 +27,7 @@ async def test_another_count_is_refused_with_the_nearest_valid_ones(clock, wante
             await db.split_topic("t", wanted)
 
 
+@pytest.mark.long
 async def test_a_dry_run_reports_the_size_and_changes_nothing(site):
     async with site() as (nodes, db):
         await fill(db, "old")
@@ -91,6 +92,7 @@ async def test_a_replica_that_was_down_gets_the_new_partitions(clock):
             assert len(await drain(db)) == len(KEYS)
 
 
+@pytest.mark.long
 async def test_a_power_cut_does_not_bring_back_the_marker_of_a_finished_copy(clock):
     async with broker(clock) as node:
         async with node.library() as db:
@@ -186,6 +188,7 @@ async def test_a_power_cut_at_any_disk_call_of_a_split_loses_nothing(clock, torn
     assert n > 40
 
 
+@pytest.mark.long
 async def test_a_power_cut_right_after_the_commit_spares_the_last_records(clock, monkeypatch):
     async def split():
         with suppress(ChronosError):

@@ -23,6 +23,7 @@ async def stored(db):
     return [(one.partition, one.key, one.payload) async for one in db.replay("t")]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", [KEY, None])
 @pytest.mark.parametrize("later_s", [0, FORMER_COUNT_MS / 1000])
 async def test_a_repeated_id_is_a_duplicate_in_every_partition(clock, key, later_s):
@@ -85,6 +86,7 @@ async def test_a_forwarded_record_is_acknowledged_only_once_it_has_arrived(clock
         assert [value for *_, value in await stored(db)] == [b"first", b"second"]
 
 
+@pytest.mark.long
 async def test_the_pause_of_a_backup_holds_up_no_forwarded_record_and_confirms_none(clock):
     async with kafka_broker(clock) as (node, db, raw):
         await db.split_topic("t", 4)
@@ -162,6 +164,7 @@ async def test_a_cancel_follows_its_record(clock):
         assert event.state == "cancelled"
 
 
+@pytest.mark.long
 async def test_a_transaction_is_placed_in_the_same_way(clock):
     async with kafka_broker(clock) as (node, db, raw):
         await raw.produce(timer())

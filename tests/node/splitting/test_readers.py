@@ -23,6 +23,7 @@ async def test_a_tail_follows_the_new_partitions(site):
     assert sorted(one.message_id for one in found) == ids("old", "new")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("by", ["offset", "fired", "scheduled"])
 async def test_a_replay_resumes_from_a_token_of_before(clock, by):
     async with broker(clock) as node, node.library() as db:
@@ -55,6 +56,7 @@ async def test_a_listing_says_that_a_split_has_interrupted_it(clock):
             _ = [one async for one in listing]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("route", ["events", "replay"])
 async def test_a_cursor_over_http_goes_on_in_the_new_partitions(clock, route):
     async def page(**query):

@@ -77,6 +77,7 @@ async def test_a_job_keeps_its_lease_and_its_key_and_others_go_on(site):
         assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_a_restart_opens_a_partition_once_although_another_asks_it_about_a_job(
     clock, monkeypatch
 ):
@@ -98,6 +99,7 @@ async def test_a_restart_opens_a_partition_once_although_another_asks_it_about_a
         assert sorted(opened) == [0, 1, 2, 3]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["ordered", "fair"])
 async def test_a_job_still_counts_for_order_and_limits(clock, mode):
     async with standalone(clock) as (_, db), join(db, mode) as events:
@@ -112,6 +114,7 @@ async def test_a_job_still_counts_for_order_and_limits(clock, mode):
         assert await received(events, 0.5) == [("next", 1)]
 
 
+@pytest.mark.long
 async def test_a_job_counts_once_against_the_concurrency(clock):
     async with standalone(clock) as (_, db), join(db, "shared") as events:
         await db.update_group("t", "g", concurrency=2)
@@ -135,6 +138,7 @@ async def test_a_nack_keeps_its_delay_and_its_reason(site):
         assert await received(events, 0.5) == [("job", 2)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["nack", "dead_letter"])
 async def test_a_last_failure_makes_a_dead_letter(clock, how):
     limit = 2 if how == "nack" else 5
@@ -164,6 +168,7 @@ async def test_a_transaction_commits_once_for_events_that_have_parted(site):
         assert (await db.group("t", "g")).lag == 0
 
 
+@pytest.mark.long
 async def test_a_lease_that_times_out_is_retried_and_commits_nothing(clock):
     async with standalone(clock, ack_timeout_ms=2000) as (_, db), join(db) as events:
         await publish(db, "job")
@@ -239,6 +244,7 @@ async def test_a_late_ack_of_a_range_is_passed_on_only_as_far_as_the_logs_agree(
         assert (await db.group("t", "g")).lag == 1
 
 
+@pytest.mark.long
 async def test_a_client_that_cannot_resume_its_lease_is_waited_for(clock):
     async with standalone(clock) as (node, db):
         old = await node.connect()
@@ -304,6 +310,7 @@ async def test_a_pulled_event_keeps_a_lease_that_was_extended(site):
         assert ids([again, *(await api.post(f"{GROUP}/pull", wait=1))["events"]]) == ["job", "next"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["crash", "rebuild"])
 async def test_a_loan_outlasts_a_restart(clock, how):
     async with standalone(clock) as (node, db), join(db) as events:
@@ -338,6 +345,7 @@ async def test_an_ack_reaches_a_partition_that_had_no_leader_then(clock):
             assert await received(events, 15) == [("next", 1)]
 
 
+@pytest.mark.long
 async def test_a_second_split_waits_for_the_jobs_of_the_first_and_holds_nothing(clock):
     async with standalone(clock) as (_, db), join(db) as events:
         job = await start(db, events, key=ALSO_MOVES)
@@ -351,6 +359,7 @@ async def test_a_second_split_waits_for_the_jobs_of_the_first_and_holds_nothing(
         assert await received(events, 1) == []
 
 
+@pytest.mark.long
 async def test_a_backup_never_has_a_jobs_ack_without_its_effects(clock):
     async def commit():
         async with job.transaction() as tx:
@@ -373,6 +382,7 @@ async def test_a_max_pause_that_is_too_short_for_resuming_gives_the_split_up(clo
             await db.split_topic("t", 2, max_pause=0.1)
 
 
+@pytest.mark.long
 async def test_a_connected_worker_that_cannot_answer_keeps_its_job(clock):
     async with standalone(clock) as (node, db):
         blocked = await node.connect()
@@ -491,6 +501,7 @@ async def test_the_stop_of_a_moved_job_outlasts_a_crash(clock):
         assert [letter async for letter in db.dlq.list("t")] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("workers", [2, 3, 4])
 async def test_an_ordered_group_goes_on_in_the_partition_that_a_running_job_has_left(
     clock, workers

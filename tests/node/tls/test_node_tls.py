@@ -80,6 +80,7 @@ async def test_a_node_certificate_is_no_client_certificate(autojump_clock, pki) 
         assert "rejected" in await refusal(node, client_context(pki.ca, pki.cert, pki.key))
 
 
+@pytest.mark.long
 async def test_a_stalled_handshake_holds_a_slot_until_its_timeout(autojump_clock, pki) -> None:
     async with broker(autojump_clock, max_connections=1, **pki.settings) as node:
         stalled = await node.network.connect()

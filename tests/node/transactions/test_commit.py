@@ -18,6 +18,7 @@ from tests.support.in_process import START_MS
 from tests.support.raw_client import event as row
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("topic", ["t", "out"])
 async def test_all_effects_and_the_ack_survive_a_crash(autojump_clock, topic):
     async with stage(autojump_clock, out={"partitions": 3}, record_cache_bytes=0) as (
@@ -183,6 +184,7 @@ async def test_concurrent_transactions_share_a_request_but_not_a_failure(autojum
         assert found == ((b"012345", 1) if third == "out" else (b"01245", 5))
 
 
+@pytest.mark.long
 async def test_a_batch_commits_by_partition_and_keeps_its_leases(autojump_clock):
     async with stage(autojump_clock, inputs=20, topic={"partitions": 2}) as (_, db, events):
         await trio.sleep(1)
@@ -227,6 +229,7 @@ async def test_the_largest_transaction_commits_and_a_larger_one_is_refused(autoj
         assert await db.count_pending("out") == MAX_TRANSACTION_EFFECTS
 
 
+@pytest.mark.long
 async def test_worker_handlers_commit_reject_and_time_out(autojump_clock):  # noqa: ARG001
     worker = Worker()
 
@@ -269,6 +272,7 @@ async def test_a_publish_after_the_cancel_of_its_id_is_reported(autojump_clock, 
         assert "'timer' to 'out', which stores nothing" in warning.getMessage()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("payload", "is_dropped"), [("x", True), ("y", False)])
 async def test_a_free_id_is_reported_only_with_the_ended_events_content(
     autojump_clock, caplog, payload, is_dropped

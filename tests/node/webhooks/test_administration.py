@@ -149,6 +149,7 @@ def give_key(node, key):
     node.settings["webhook_key_file"] = "/webhook.key"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("key", "restored_key"), [(None, None), (KEY, KEY), (KEY, KEY[::-1])])
 async def test_a_restored_webhook_needs_its_key_file_or_a_rotation(clock, key, restored_key):
     vault = Vault()

@@ -16,6 +16,7 @@ async def state(db):
     return (await db.webhooks.get("t", "g")).status.state
 
 
+@pytest.mark.long
 async def test_a_quiet_webhooks_only_event_uses_its_attempts_by_timing_out(db, net):
     net.receiver.respond = hang
     await db.webhooks.create("t", "g", URL, timeout=2, max_attempts=2)
@@ -117,6 +118,7 @@ async def test_one_events_410_pauses_the_webhook_only_once(db, net):
     assert await state(db) == "active"
 
 
+@pytest.mark.long
 async def test_retry_after_never_shortens_the_backoff(db, net):
     net.receiver.respond = lambda _: (500, {"retry-after": 12})
     await db.webhooks.create("t", "g", URL)

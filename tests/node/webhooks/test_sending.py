@@ -151,6 +151,7 @@ def test_retry_after_is_parsed_and_capped(value, seconds):
     assert pace.retry_after_s(value, START_MS) == seconds
 
 
+@pytest.mark.long
 async def test_gone_pauses_the_group_and_keeps_its_events(node, db, net):
     net.receiver.respond = lambda _: 410
     await db.webhooks.create("t", "g", URL, max_attempts=1, concurrency=1)
@@ -172,6 +173,7 @@ async def test_gone_pauses_the_group_and_keeps_its_events(node, db, net):
     assert await problems(db) == {}
 
 
+@pytest.mark.long
 async def test_an_event_that_hangs_its_receiver_ends_as_a_dead_letter(db, net):
     net.receiver.respond = lambda call: hang(call) if call.id == "bad0" else 200
     await db.webhooks.create("t", "g", URL, timeout=1, max_attempts=2, backoff=1)

@@ -126,6 +126,7 @@ def test_a_bad_line_is_refused_with_the_reason(line: bytes, message: str) -> Non
         parse_event(line.decode(errors="surrogateescape"), NOW_MS)
 
 
+@pytest.mark.long
 @given(st.binary(max_size=40))
 def test_arbitrary_bytes_parse_or_raise_value_error(line: bytes) -> None:
     with suppress(ValueError):

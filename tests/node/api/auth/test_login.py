@@ -77,6 +77,7 @@ async def test_connections_are_limited_per_user(node, admin):
     assert await whoami(node, token) == "u"
 
 
+@pytest.mark.long
 async def test_the_publish_rate_is_shared_by_a_users_connections(node, admin):
     token = await token_of(admin, "u", "publish:t", publish_rate=100)
     started_s = trio.current_time()

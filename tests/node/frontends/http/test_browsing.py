@@ -46,6 +46,7 @@ async def test_large_events_and_letters_are_listed_newest_first(autojump_clock, 
         assert [letter["failure"]["message_id"] for letter in letters] == list("654210")
 
 
+@pytest.mark.long
 async def test_pending_events_are_found_by_any_part_of_their_content(api):
     await publish(api, 50, after=60)
     for n, part in enumerate([{"key": "ann"}, {"meta": {"to": "Ann"}}, {"payload": "joanna"}]):
@@ -76,6 +77,7 @@ async def test_letters_with_one_cause_are_counted_and_retried_together(autojump_
         assert [one["cause"] for one in await api.pages(LETTERS, "dead_letters")] == ["KeyError"]
 
 
+@pytest.mark.long
 async def test_a_schedule_names_the_event_of_its_last_run(api):
     first = await api.put("/schedules/s", topic="t", payload="", every="1m")
     assert first["last_ts"] is None

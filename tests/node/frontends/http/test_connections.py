@@ -126,6 +126,7 @@ class Spawned(trio.abc.Instrument):
         self.parents.append(task.parent_nursery.parent_task.name)
 
 
+@pytest.mark.long
 async def test_a_usual_job_starts_no_task(clock):
     async with standalone_api(clock) as (_, node), connected(node.node.http) as stream:
         await call(stream, "groups/g/pull")

@@ -72,6 +72,7 @@ async def test_a_released_event_returns_without_a_failure(autojump_clock, start,
         assert (await outcome(api))["failures"] == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
 async def test_released_events_keep_their_order(api, mode):
     await publish(api, 5, key="k")

@@ -112,6 +112,7 @@ async def test_pages_list_each_event_once_in_due_order(autojump_clock, start):
         assert await api.get("/topics/t/count", **where) == {"count": 5}
 
 
+@pytest.mark.long
 async def test_a_request_that_runs_out_of_time_can_be_continued(api, monkeypatch):
     await publish(api, 150, at=LATER, key="k")
     monkeypatch.setattr(call, "_WORK_S", 0)

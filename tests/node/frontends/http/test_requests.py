@@ -62,6 +62,7 @@ MISTAKES = [
 ]
 
 
+@pytest.mark.long
 async def test_a_mistake_is_explained_and_stores_nothing(api):
     for line, body, status, advice in MISTAKES:
         method, path = line.split()

@@ -21,6 +21,7 @@ async def logged_in(node, admin, name, *grants):
     return raw
 
 
+@pytest.mark.long
 async def test_every_other_api_needs_a_login(autojump_clock):
     names = {key: name for name, key in API_KEYS.items()}
     async with secured_broker(autojump_clock, kafka_listen=LISTEN) as (node, _):

@@ -80,6 +80,7 @@ async def test_a_fetch_without_topics_returns_all_offsets(clock):
         assert [(p.partition_index, p.committed_offset) for p in topic.partitions] == [(1, 5)]
 
 
+@pytest.mark.long
 async def test_native_and_kafka_consumers_cannot_share_a_group(db, raw):
     async with db.consume("t", group="g"):
         assert (await Member(raw).join()).error_code is ErrorCode.inconsistent_group_protocol
@@ -116,6 +117,7 @@ async def check_native_commands(node, db):
     assert await leader.committed() == (-1, "")
 
 
+@pytest.mark.long
 async def test_native_commands_show_reset_and_delete_a_kafka_group(clock):
     async with kafka_broker(clock, partitions=2) as (node, db, _):
         await check_native_commands(node, db)

@@ -11,6 +11,7 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.support.kafka import RawKafka, kafka_broker
 
 
+@pytest.mark.long
 async def test_every_version_describes_topics_and_the_advertised_address(autojump_clock):
     advertised = Address("broker.test", 19092)
     async with kafka_broker(

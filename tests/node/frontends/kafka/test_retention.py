@@ -79,6 +79,7 @@ async def test_the_first_offset_survives_a_restart(node, raw, how):
     assert await first_offset(await RawKafka.connect(node)) == 3
 
 
+@pytest.mark.long
 async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
     async with kafka_broker(clock, segment_bytes=2**20) as (_, db, raw):
         await db.update_topic("t", dedup_window_ms=1000)

@@ -40,6 +40,7 @@ async def assert_seeks_agree(raw):
     assert await seek(raw, *times, NEWEST) == [*expected, max(seen, key=lambda one: one[1])]
 
 
+@pytest.mark.long
 async def test_a_seek_finds_the_first_record_that_consumers_see_with_such_a_time(autojump_clock):
     rng = Random(0)
     async with kafka_broker(autojump_clock) as (node, db, raw):

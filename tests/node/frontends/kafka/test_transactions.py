@@ -53,6 +53,7 @@ running = fixture_of(producing)
 node, db, producer = parts_of("running", 3)
 
 
+@pytest.mark.long
 async def test_a_commit_shows_records_and_offsets_together(clock):
     async with producing(clock, partitions=2) as (node, _, producer):
         member = await Member.connect(node)
@@ -340,6 +341,7 @@ async def test_a_backup_holds_a_transaction_that_is_being_relayed(clock):
         assert await stored(db, "t") == [b"committed"]
 
 
+@pytest.mark.long
 async def test_erasure_removes_the_copies_of_finished_transactions(clock):
     async with producing(clock, erasure_delay_ms=5000) as (node, db, producer):
         for commit in (True, False):
@@ -379,6 +381,7 @@ async def test_a_transaction_survives_the_loss_of_its_coordinator(nodes, committ
     assert [await stable_offset(node) for node in nodes.running] == [1, 1]
 
 
+@pytest.mark.long
 async def test_transactions_wait_for_feature_level_2(clock):
     async with mixed(clock, ["n3"], level=1) as nodes:
         session = nodes[NAMES[0]].node.service.session(ANONYMOUS)
