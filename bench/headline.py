@@ -26,7 +26,7 @@ def pieces() -> list[Piece]:
         machines.piece(),
         _only(replication.piece(), "standalone", "acks quorum"),
         _only(drain.piece(), "scattered, batches, 1,200,000", "scattered, batches, 12,400,000"),
-        pending.piece(),
+        _only(pending.piece(), "10,000,000"),
         failover.piece(),
         overload.piece(),
         replace(compaction.piece(), runs=1),
