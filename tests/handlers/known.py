@@ -27,11 +27,6 @@ KNOWN: tuple[Known, ...] = (
         ("no_idle_capacity",),
         ("limited, just after a machine stopped",),
     ),
-    Known(  # As in cluster:124013.
-        "in a group of HTTP and native workers, an event waits after its partition has moved twice",
-        ("no_idle_capacity", "no_overtaking"),
-        ("after two moves, beside a pull",),
-    ),
 )
 
 

@@ -58,18 +58,13 @@ def failovers(view, job, start_s):
     return common(union(found), view.around.unsettled)
 
 
-def circumstances(view, job, begin_s, end_s):
+def circumstances(view, begin_s, end_s):
     """Yield the tags by which `known.py` tells the waits that a cluster's changes cause."""
     history = view.history
     limited = view.limited("rate", "concurrency")
     for _, down_s, _ in history.outages if history.terms else ():
         if down_s <= begin_s and end_s < down_s + _SHARE_S and overlap(limited, down_s, down_s):
             yield "limited, just after a machine stopped"
-    since_s = max(history.publishes[job].called_s, end_s - view.program.ack_timeout_s)
-    for place, _ in _places(view, job.key, job.is_side):
-        moves = sum(since_s < one.begin_s <= begin_s for one in history.terms.get(place, ()))
-        if moves > 1 and "pull" in view.group.kinds and len(view.group.kinds) > 1:
-            yield "after two moves, beside a pull"
 
 
 @lru_cache(maxsize=4096)

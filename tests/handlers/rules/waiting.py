@@ -137,7 +137,7 @@ def _circumstances(view, job, begin_s, end_s):
     if overlap(view.stalls, begin_s, end_s):
         yield "beside a frozen worker"
     yield from view.around.about(job)
-    yield from failovers.circumstances(view, job, begin_s, end_s)
+    yield from failovers.circumstances(view, begin_s, end_s)
 
 
 class _KeptByFrozen:
