@@ -18,7 +18,7 @@ async def handle(_event):
 
 @pytest.mark.parametrize(
     ("answers", "busy_wait"),
-    [([BUSY] * 30, None), ([stays_silent] * 3, "1m")],
+    [([BUSY] * 30, None), ([stays_silent] * 3, None)],
     ids=["busy", "late"],
 )
 async def test_it_joins_after_the_clients_timeout(answers, busy_wait, caplog):
@@ -67,6 +67,7 @@ async def test_a_stop_ends_the_wait():
 async def test_a_silent_node_fails_the_start_after_the_clients_timeout():
     async with node_and_client("t") as (node, db):
         node.script(m.Subscribe, *[stays_silent] * 100)
+        node.script(m.Ping, *[stays_silent] * 100)
         with pytest.raises(Timeout):
             await worker_of(handle).run(db, signals=False)
         assert trio.current_time() == pytest.approx(10, abs=3)

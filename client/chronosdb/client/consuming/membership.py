@@ -24,7 +24,7 @@ from chronosdb.client.consuming.node_subscription import NodeSubscription
 from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.client.consuming.windows import Windows
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import CLUSTER_QUIET_S
+from chronosdb.client.network.connection import CLUSTER_QUIET_S, Connection
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.runtime.backoff import Backoff
@@ -53,6 +53,9 @@ STARTS_S: Final = 0.1
 SILENT_S: Final = 0.5
 #: By then, a node that still expects this consumer has asked for its leases.
 _RESUME_S: Final = 1.0
+
+#: The detail of a join's timeout that says whether the node has answered a ping.
+IS_ALIVE: Final = "is_alive"
 
 
 class Membership:
@@ -130,10 +133,10 @@ class Membership:
             ChronosError: a node rejected the subscription, or none confirmed before the deadline.
         """
         timeout_s = self._cluster.retry.timeout_s
-        with anyio.move_on_after(timeout_s):
-            while not self._inbox.ended and not self._confirmed(all):
-                await self._changed.wait()
-            self._inbox.check()
+        if await self._join_within(timeout_s / 2):
+            return
+        pings = self._ping_leaders()
+        if await self._join_within(timeout_s / 2):
             return
         if not self._confirmed(any):
             self._cluster.retry.check_loop()
@@ -142,9 +145,26 @@ class Membership:
                 for subscription in self._subscriptions.values()
                 if subscription.last_error is not None
             ]
-            raise next(
-                iter(errors), Timeout(f"no subscription was confirmed within {timeout_s:g} s")
-            )
+            is_alive = any(connection.received_s >= sent_s for connection, sent_s in pings)
+            text = f"no subscription was confirmed within {timeout_s:g} s"
+            raise next(iter(errors), Timeout(text, details={IS_ALIVE: is_alive}))
+
+    async def _join_within(self, seconds: float) -> bool:
+        with anyio.move_on_after(seconds):
+            while not self._inbox.ended and not self._confirmed(all):
+                await self._changed.wait()
+            self._inbox.check()
+            return True
+        return False
+
+    def _ping_leaders(self) -> list[tuple[Connection, float]]:
+        """Ping the connected leaders, to tell a busy one from a frozen one. Return whom, and when."""
+        pings = []
+        for attachment in filter(None, (one.attachment for one in self._subscriptions.values())):
+            with suppress(ChronosError):
+                attachment.connection.send_request(m.Ping)
+                pings.append((attachment.connection, anyio.current_time()))
+        return pings
 
     async def leave(self, error: BaseException | None = None) -> None:
         """Send the outstanding acks and leave the group. Unsettled events will be redelivered.

@@ -1,7 +1,7 @@
 """How long a starting worker waits for a busy node (I42).
 
 A silent node may be frozen, and callers rely on the client's timeout then. So by default, only a
-node that says that it is busy is waited for.
+node that says that it is busy, or that still answers pings, is waited for.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from chronosdb.client.consuming.membership import IS_ALIVE
 from chronosdb.wire.errors import ChronosError, Overloaded
 
 BUSY_WAIT_S: Final = 300.0
@@ -18,12 +19,14 @@ class StartupRetry:
     """The time for which a starting worker waits for a busy node, by the clock `now_s`."""
 
     def __init__(self, now_s: Callable[[], float], wait_s: float | None = None) -> None:
-        """Retry any retryable error for `wait_s` seconds, or by default `Overloaded` for 300."""
+        """Retry any retryable error for `wait_s` seconds, or by default a busy node's for 300."""
         self._now_s = now_s
         self._ends_s = now_s() + (BUSY_WAIT_S if wait_s is None else wait_s)
         self._retried = Overloaded if wait_s is None else ChronosError
 
     def should_retry(self, error: Exception) -> bool:
         """Tell whether an error is worth another try, and there is time left for one."""
-        is_busy = isinstance(error, self._retried) and error.retryable
+        if not (isinstance(error, ChronosError) and error.retryable):
+            return False
+        is_busy = isinstance(error, self._retried) or bool(error.details.get(IS_ALIVE))
         return is_busy and self._now_s() < self._ends_s

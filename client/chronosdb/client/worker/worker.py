@@ -223,8 +223,8 @@ class Worker:
         SIGTERM is left alone if `signals` is false or the application has a handler for it.
         Cancellation releases unfinished events without counting a failure. The worker also stops
         after `max_events` calls. `on_call` receives a report of each call, on the event loop and
-        with the call's context variables. Joining waits five minutes for a node that answers
-        `Overloaded`. `busy_wait` replaces that time, and also applies to a node that is silent.
+        with the call's context variables. Joining waits five minutes for a node that is busy but
+        answers. `busy_wait` replaces that time, and also applies to a node that is silent.
 
         Raises:
             ChronosError: a group could not be joined, or a subscription failed permanently.
