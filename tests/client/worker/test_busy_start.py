@@ -64,6 +64,14 @@ async def test_a_stop_ends_the_wait():
             await worker.run(db, signals=False)
 
 
+async def test_a_chosen_wait_also_covers_a_silent_node():
+    async with node_and_client("t") as (node, db):
+        node.script(m.Subscribe, *[stays_silent] * 2)
+        node.script(m.Ping, *[stays_silent] * 2)
+        async with worker_of(handle).running(db, busy_wait="1m"):
+            assert len(node.members) == 1
+
+
 async def test_a_silent_node_fails_the_start_after_the_clients_timeout():
     async with node_and_client("t") as (node, db):
         node.script(m.Subscribe, *[stays_silent] * 100)

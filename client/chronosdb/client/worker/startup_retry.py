@@ -22,11 +22,11 @@ class StartupRetry:
         """Retry any retryable error for `wait_s` seconds, or by default a busy node's for 300."""
         self._now_s = now_s
         self._ends_s = now_s() + (BUSY_WAIT_S if wait_s is None else wait_s)
-        self._retried = Overloaded if wait_s is None else ChronosError
+        self._is_chosen = wait_s is not None
 
     def should_retry(self, error: Exception) -> bool:
         """Tell whether an error is worth another try, and there is time left for one."""
         if not (isinstance(error, ChronosError) and error.retryable):
             return False
-        is_busy = isinstance(error, self._retried) or bool(error.details.get(IS_ALIVE))
-        return is_busy and self._now_s() < self._ends_s
+        is_busy = isinstance(error, Overloaded) or bool(error.details.get(IS_ALIVE))
+        return (is_busy or self._is_chosen) and self._now_s() < self._ends_s
