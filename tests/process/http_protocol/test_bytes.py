@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from random import Random
 
 import pytest
@@ -29,7 +30,16 @@ def comparable(outcome):
         if reply.headers.get(b"content-type", b"").startswith(b"text/plain"):
             reply.headers.pop(b"content-length", None)
             reply.headers.pop(b"transfer-encoding", None)
-    return outcome
+    return [without_missing_topic(reply) for reply in outcome[0]], outcome[1]
+
+
+def without_missing_topic(reply):
+    """Leave out the detail that names a missing topic, which 0.10.0 lacked."""
+    body = re.sub(rb'("details":\{)"topic":"\w+",?', rb"\1", reply.body)
+    if reply.status != 404 or body == reply.body:
+        return reply
+    length = int(reply.headers[b"content-length"]) - len(reply.body) + len(body)
+    return reply._replace(headers=reply.headers | {b"content-length": b"%d" % length}, body=body)
 
 
 @pytest.mark.parametrize("name", CASES | cases.AMBIGUOUS)
