@@ -19,7 +19,7 @@ class StartupRetry:
     """The time for which a starting worker waits for a busy node, by the clock `now_s`."""
 
     def __init__(self, now_s: Callable[[], float], wait_s: float | None = None) -> None:
-        """Retry any retryable error for `wait_s` seconds, or by default a busy node's for 300."""
+        """Wait `wait_s` seconds for any node, or by default five minutes for a busy one."""
         self._now_s = now_s
         self._ends_s = now_s() + (BUSY_WAIT_S if wait_s is None else wait_s)
         self._is_chosen = wait_s is not None
