@@ -35,8 +35,8 @@ class Subscriber:
 
     async def _subscribe(self, task_status):
         group = self._group
-        # The group exists, so a consumer that names no mode gets the group's.
-        async with self._world.db.consume(TOPIC, group=group.name) as events:
+        # The group exists, so `None` stands for its mode.
+        async with self._world.db.consume(TOPIC, group=group.name, mode=None) as events:
             self._leave = trio.Event()
             self._left = trio.Event()
             task_status.started(events)

@@ -986,7 +986,7 @@ class Client:
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: Mode | None = None,
+        mode: Mode | None = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
@@ -1005,7 +1005,7 @@ class Client:
             mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
                 event to any member; "keyed" does too, but only after the previous event of the same
                 key was acked, dead-lettered or expired; "fair" is "shared" with keys taking turns.
-                By default, an existing group keeps its mode, and a new one is "ordered".
+                None joins an existing group in whatever mode it has, and makes a new one "ordered".
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
             max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
                 the attempt has failed. The default is ten ack timeouts, and the minimum is one.

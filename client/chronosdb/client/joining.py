@@ -1,4 +1,4 @@
-"""Joining a group in whatever mode it has, as consumers and workers do by default."""
+"""Joining a group in whatever mode it has, as workers and `consume(mode=None)` do."""
 
 from __future__ import annotations
 

@@ -28,26 +28,26 @@ def ids(deliveries) -> list[str]:
 
 
 @pytest.mark.parametrize("mode", [None, "ordered", "keyed", "fair"])
-async def test_a_consumer_without_a_mode_joins_a_created_group(client, db, mode):
+async def test_a_consumer_of_any_mode_joins_a_created_group(client, db, mode):
     await db.create_group("t", "g", mode=mode)
     await client.publish(event("a"))
-    async with db.consume("t", group="g") as events:
+    async with db.consume("t", group="g", mode=None) as events:
         assert (await anext(events)).message_id == "a"
     assert (await db.group("t", "g")).mode == (mode or "shared")
 
 
 @pytest.mark.usefixtures("client")
-async def test_a_consumer_without_a_mode_creates_an_ordered_group(db):
-    async with db.consume("t", group="g"):
-        assert (await db.group("t", "g")).mode == "ordered"
+async def test_a_consumer_insists_on_order_by_default(db):
+    await db.create_group("t", "g")
+    with pytest.raises(Conflict, match="join it with mode shared"):
+        async with db.consume("t", group="g"):
+            pass
 
 
 @pytest.mark.usefixtures("client")
-async def test_a_consumer_that_names_another_mode_is_refused(db):
-    await db.create_group("t", "g")
-    with pytest.raises(Conflict, match="mode shared"):
-        async with db.consume("t", group="g", mode="ordered"):
-            pass
+async def test_a_consumer_of_any_mode_creates_an_ordered_group(db):
+    async with db.consume("t", group="g", mode=None):
+        assert (await db.group("t", "g")).mode == "ordered"
 
 
 async def test_a_created_group_starts_at_its_creation_and_does_not_move(node, client, db):

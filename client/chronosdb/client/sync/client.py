@@ -483,7 +483,7 @@ class SyncClient(SyncWrapper[Client]):
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: Mode | None = None,
+        mode: Mode | None = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
