@@ -2,7 +2,17 @@ import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Reject } from "../src/index.js";
 import { partitionOf } from "../src/partitioning.js";
-import { all, Cable, client, fails, given, numbered, setUp, until } from "./support.js";
+import {
+  all,
+  Cable,
+  client,
+  fails,
+  given,
+  numbered,
+  setUp,
+  until,
+  watchBatches,
+} from "./support.js";
 
 const LATER = Date.UTC(2200, 0, 1);
 
@@ -36,11 +46,11 @@ describe("publishing", { concurrency: true }, () => {
   });
 
   it("shares one request among concurrent calls, in their order", async (t) => {
-    const [{ topic }, cable] = [await setUp(t), await Cable.lay()];
-    const db = await client(t, cable.url);
+    const [{ topic }, { url, batches }] = [await setUp(t), await watchBatches()];
+    const db = await client(t, url);
     const results = await Promise.all(numbered(300).map((event) => db.publish(topic, event)));
     assert(results.every(({ id, offset }, n) => id === `e${n}` && offset === n));
-    assert.equal(cable.requests("batch"), 1);
+    assert.equal(batches.size, 1);
   });
 
   it("fails only the bad events of a shared request", async (t) => {

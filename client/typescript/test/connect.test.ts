@@ -89,6 +89,7 @@ it("publishes at once after a freeze in which its connection was forgotten", asy
   cable.forget();
   const now = Date.now.bind(Date);
   t.mock.method(Date, "now", () => now() + 15_000);
-  await db.publish("thawed", { id: "a", json: 1 });
+  // A replacement gets no extra try, so only a wait on the forgotten connection would repeat it.
+  await db.publish("thawed", { id: "a", json: 1 }, { replace: true });
   assert.equal(cable.requests("batch"), 1);
 });

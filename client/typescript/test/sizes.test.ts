@@ -16,6 +16,7 @@ import {
   outcome,
   setUp,
   until,
+  watchBatches,
 } from "./support.js";
 
 const OLDER = { "chronos-feature-level": "6" };
@@ -62,11 +63,7 @@ describe("a batch of which half is refused", { concurrency: true }, () => {
   ] as const) {
     it(`takes at most ${most} requests for ${cause}`, async (t) => {
       const { topic } = await setUp(t, { settings: { max_delay_ms: "1d" } });
-      let requests = 0;
-      const url = await intercept(headers, (path) => {
-        if (path.includes("/batch")) requests++;
-        return Promise.resolve(undefined);
-      });
+      const { url, batches } = await watchBatches(headers);
       const db = await client(t, url);
       const calls = numbered(20).map(async (event, n) => {
         const call = db.publish(topic, n % 2 ? { ...event, ...bad } : event, { replace });
@@ -74,7 +71,7 @@ describe("a batch of which half is refused", { concurrency: true }, () => {
         else assert.equal((await call).offset, n / 2);
       });
       await Promise.all(calls);
-      assert(requests <= most, `${requests} requests`);
+      assert(batches.size <= most, `${batches.size} requests`);
     });
   }
 });

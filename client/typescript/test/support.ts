@@ -147,6 +147,16 @@ export class Cable {
   }
 }
 
+/** Start a proxy that collects the bodies of publishes. An extra try repeats one, and adds none. */
+export async function watchBatches(headers: http.OutgoingHttpHeaders = {}) {
+  const batches = new Set<string>();
+  const url = await intercept(headers, (path, body) => {
+    if (path.includes("/batch")) batches.add(body);
+    return Promise.resolve(undefined);
+  });
+  return { url, batches };
+}
+
 /** Start a proxy that passes a request on unless `respond` answers it. Return its URL. */
 export async function intercept(
   headers: http.OutgoingHttpHeaders,
