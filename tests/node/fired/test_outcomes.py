@@ -79,6 +79,17 @@ async def test_a_report_acks_and_stores_the_error(node, db, ended_as):
     assert not any(leader(node).counters.repeated.values())
 
 
+async def test_a_report_after_a_nack_counts_as_a_late_ack(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        await event.nack(3600)
+        event.report("failed")
+    now = await outcome(db)
+    assert now.state == "acked"
+    assert now.ended_as == "failed"
+
+
 async def test_an_event_has_an_outcome_only_once_it_is_finished(db):
     await queue_up(db, "abc")
     async with consume(db) as events:

@@ -59,6 +59,7 @@ class Chunk:
         "published",
         "reserved",
         "reset_ms",
+        "returned",
         "running",
         "sent_ms",
         "since_ms",
@@ -124,6 +125,8 @@ class Chunk:
         self.running: set[int] = set()
         #: The events that other threads have acked. The event loop may not have settled them yet.
         self.acked: set[int] = set()
+        #: The settled events that were nacked or released, and which a late ack can still finish.
+        self.returned: set[int] = set()
         #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
         #: block must not ack them.
         self.aborted: frozenset[int] = frozenset()

@@ -146,13 +146,14 @@ class Settlement:
 
     def report(self, event: Slice, ending: Ending) -> None:
         """Report how a delivery has ended, and acknowledge it; see `Delivery.report`."""
-        attachment = event.chunk.attachment
-        is_settled = event.chunk.marks[event.start] == SETTLED
+        chunk = event.chunk
+        attachment = chunk.attachment
+        is_acked = chunk.marks[event.start] == SETTLED and event.start not in chunk.returned
         is_wanted = attachment.keeps_history or ending.ended_as != "succeeded"
         if is_wanted and attachment.can_report:
-            self._reporting.finish(event, ending, self._now(), acks=not is_settled)
+            self._reporting.finish(event, ending, self._now(), acks=not is_acked)
             self._settle((event,))
-        elif not is_settled:
+        elif not is_acked:
             self.ack_soon(event)
 
     async def finish(self, event: Slice) -> None:
@@ -193,7 +194,7 @@ class Settlement:
             self.inbox.release(chunk, event.indices, cause, reported_as)
         elif chunk.marks[event.start] == OPEN:
             self.nack_soon((event,), reason)
-        self._settle((event,))
+        self._settle_returned((event,))
 
     async def nack(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
         """Ask for events to be redelivered or dead-lettered.
@@ -208,7 +209,7 @@ class Settlement:
             )
         ended = {one for part in slices for one in self._left_behind(part)}
         self._reporting.note(slices, "nacked", self._now())
-        self._settle(slices)
+        self._settle_returned(slices)
         lost = [LeaseLost(_LEFT_BEHIND) for _ in ended]
         if ended:
             slices = [one for part in slices for one in part.events() if one not in ended]
@@ -250,7 +251,7 @@ class Settlement:
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Nack deliveries without waiting for the response."""
         self._reporting.note(slices, "nacked", self._now())
-        self._settle(slices)
+        self._settle_returned(slices)
         for part in slices:
             with suppress(LeaseLost):
                 attachment = self.membership.require_live(part.chunk.attachment)
@@ -275,6 +276,11 @@ class Settlement:
     def _settle(self, slices: Sequence[Slice]) -> None:
         self.inbox.settle(slices)
         self.membership.return_credits()
+
+    def _settle_returned(self, slices: Sequence[Slice]) -> None:
+        for part in slices:
+            part.chunk.returned.update(part.indices)
+        self._settle(slices)
 
     async def _ack_once(
         self, runs: dict[Source, list[Run]], timed: dict[Source, bytearray]
