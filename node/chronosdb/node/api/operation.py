@@ -14,7 +14,7 @@ import msgspec
 from chronosdb.node.api.access import ACCOUNTS, ANONYMOUS, Action, Needs, Permission, Resource
 from chronosdb.node.api.auth import audit
 from chronosdb.node.runtime import errors
-from chronosdb.wal import WalError
+from chronosdb.wal import LogClosed, WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 
@@ -129,7 +129,8 @@ def client_error(error: ChronosError | WalError) -> ChronosError:
     """Return the error to report to the client. Storage errors are logged and translated."""
     if isinstance(error, ChronosError):
         return error
-    logger.warning("a client request failed with a storage error: %s", error)
+    if not isinstance(error, LogClosed):  # A clean stop causes that.
+        logger.warning("a client request failed with a storage error: %s", error)
     return errors.from_log_error(error)
 
 
