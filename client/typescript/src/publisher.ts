@@ -275,8 +275,15 @@ export class Publisher {
     };
     const isPlain = entries.every(({ options }) => !options.replace && !options.if_pending);
     if (this.#api.nodes > 1 || !isPlain) return post();
+    let known: Schemas["Published"][] = [];
+    // Only the try that has stored an event says that it is no duplicate.
+    const postAndMerge = async (signal: AbortSignal, isExtra: boolean) => {
+      const { results } = await post(signal, isExtra);
+      known = results.map((result, n) => (known[n]?.duplicate === false ? known[n] : result));
+      return { results: known };
+    };
     const sentAt = performance.now();
-    return this.#tries.race(post, {
+    return this.#tries.race(postAndMerge, {
       transitMs: request.body.length / SLOW_LINK_CHARS_PER_MS,
       doubts: ({ results }) => results.some(({ duplicate }) => duplicate),
       onOvertaken: () => this.#api.redial(sentAt, "shared"),

@@ -83,6 +83,18 @@ describe("extra tries", { concurrency: true }, () => {
     assert.equal(await new ExtraTries().race(attempt, { doubts }), "stored");
   });
 
+  it("call no new event a duplicate because its request has one", async (t) => {
+    const { cable, topic, db } = await cabled(t);
+    const known = { id: "known", json: 1 };
+    await (await client(t)).publish(topic, known);
+    cable.delayMs = 1500;
+    const results = await db.publishMany(topic, [known, { id: "new", json: 2 }]);
+    assert.deepEqual(
+      results.map(({ duplicate }) => duplicate),
+      [true, false],
+    );
+  });
+
   it("get a renewal past a frozen connection", async (t) => {
     const { cable, errors } = await working(t);
     cable.forget();
