@@ -1,7 +1,7 @@
 // Publishing. Calls share requests: the events that queue during one request go into the next.
 import { randomUUID } from "node:crypto";
 import { Admission } from "./admission.js";
-import type { Api, Schemas } from "./api.js";
+import { ATTEMPT_MS, type Api, type Schemas } from "./api.js";
 import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 import { encodeEvent, withId, type NewEvent, type Published } from "./events.js";
 import { partitionOf } from "./partitioning.js";
@@ -62,6 +62,7 @@ const REQUEST_EVENTS = 1000;
 const REQUEST_BYTES = 900_000;
 /** A request is not repeated while it could still be under way at this speed. */
 const SLOW_LINK_CHARS_PER_MS = 100;
+const DEDUPING_TOPICS_MAX = 1000;
 const UNFINISHED_EVENTS_MAX = 100_000;
 const UNFINISHED_CHARS_MAX = 128 * 1024 * 1024;
 /** The errors that one event can cause for its whole request. */
@@ -71,6 +72,8 @@ export class Publisher {
   readonly #api: Api;
   readonly #admission = new Admission(REQUESTS_MAX);
   readonly #tries = new ExtraTries();
+  /** The topics that are known to remember an id for as long as an attempt can take. */
+  readonly #deduping = new Set<string>();
   readonly #lanes = new Map<string, Lane>();
   readonly #detours = new Map<string, Detours>();
   /** The end of the unfinished changes to each event, by its topic and id. */
@@ -278,6 +281,7 @@ export class Publisher {
     let known: Schemas["Published"][] = [];
     // Only the try that has stored an event says that it is no duplicate.
     const postAndMerge = async (signal: AbortSignal, isExtra: boolean) => {
+      if (isExtra) await this.#checkDedup(lane.topic, signal, attemptMs);
       const { results } = await post(signal, isExtra);
       known = results.map((result, n) => (known[n]?.duplicate === false ? known[n] : result));
       return { results: known };
@@ -288,6 +292,21 @@ export class Publisher {
       doubts: ({ results }) => results.some(({ duplicate }) => duplicate),
       onOvertaken: () => this.#api.redial(sentAt, "shared"),
     });
+  }
+
+  /** Fail an extra try whose topic could store its events twice. The first try then goes on. */
+  async #checkDedup(topic: string, signal: AbortSignal, attemptMs: number): Promise<void> {
+    if (this.#deduping.has(topic)) return;
+    const request = { path: { topic }, signal, avoid: 0 };
+    const windowMs = await this.#api.once("GET /topics/{topic}", request, attemptMs).then(
+      ({ settings }) => settings.dedup_window_ms ?? Infinity, // The default is days.
+      () => 0,
+    );
+    if (windowMs < ATTEMPT_MS) {
+      throw new ChronosError("timeout", "the publish got no response", { retryable: true });
+    }
+    if (this.#deduping.size >= DEDUPING_TOPICS_MAX) this.#deduping.clear();
+    this.#deduping.add(topic);
   }
 
   /**

@@ -64,6 +64,14 @@ describe("extra tries", { concurrency: true }, () => {
     assert.equal(cable.requests("batch"), 1);
   });
 
+  it("do not repeat a publish to a topic that forgets its ids", async (t) => {
+    const { cable, topic, db } = await cabled(t);
+    await db.updateTopic(topic, { settings: { dedup_window_ms: 0 } });
+    cable.delayMs = 2500;
+    await db.publish(topic, { json: 1 });
+    assert.equal(cable.requests("batch"), 1);
+  });
+
   it("stop once a node is known to publish slowly", async (t) => {
     const { cable, topic, db } = await cabled(t);
     cable.delayMs = 2500;
@@ -87,7 +95,7 @@ describe("extra tries", { concurrency: true }, () => {
     const { cable, topic, db } = await cabled(t);
     const known = { id: "known", json: 1 };
     await (await client(t)).publish(topic, known);
-    cable.delayMs = 1500;
+    cable.delayMs = 2500;
     const results = await db.publishMany(topic, [known, { id: "new", json: 2 }]);
     assert.deepEqual(
       results.map(({ duplicate }) => duplicate),
