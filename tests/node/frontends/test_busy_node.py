@@ -153,6 +153,20 @@ async def test_a_queued_http_publish_is_refused_before_the_one_behind_it_is_serv
         assert not (await client.get("first")).state
 
 
+@pytest.mark.parametrize("cut", [0, 30])
+async def test_a_queued_large_http_publish_is_served_although_later_ones_are_refused(clock, cut):
+    async with topic_broker(clock) as (node, _), connected(node.node.http) as stream:
+        make_busy(node.node.admission, 3)
+        data = request("events", payload="x" * 40_000)
+        await stream.send_all(data[:cut])
+        await wait_all_tasks_blocked()
+        await stream.send_all(data[cut:])
+        await wait_all_tasks_blocked()
+        node.node.admission.gate("http")._shed(trio.current_time() + 2)
+        [reply] = await Conversation(stream).replies()
+        assert reply.status == 200
+
+
 async def test_the_wait_at_the_gate_is_not_idle_time(clock):
     async with (
         topic_broker(clock, idle_timeout_ms=6000) as (node, _),

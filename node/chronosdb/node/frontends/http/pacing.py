@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from math import inf
 from typing import Final, NamedTuple, final
 
 from typing_extensions import override
@@ -94,7 +95,7 @@ class Pacing:
         # A host's publishes have a lane of their own, so that its workers' pulls get their share.
         lane = host, bool(publishes)
         if not gate.refuses(lane):
-            gate.add(lane, waiter := Waiter(cost, lambda: exchange.is_abandoned))
+            _add(gate, lane, waiter := Waiter(cost, lambda: exchange.is_abandoned))
             if await waiter.wait():
                 return
         if publishes:
@@ -123,7 +124,7 @@ class Pacing:
 
     def queue(self, publish: Publish, ticket: Ticket, host: str) -> None:
         """Queue the ticket of a publish."""
-        self._gate_of(publish.topic).add((host, True), ticket)
+        _add(self._gate_of(publish.topic), (host, True), ticket)
 
     def refusal(self, publish: Publish, *, has_left: bool = False) -> bytes:
         """Count a publish that is not served, and return its response."""
@@ -186,6 +187,13 @@ def _publish_of(lines: bytes) -> Publish | None:
     body_bytes = int(head.headers.get(b"content-length", 0))
     size = len(data) + body_bytes
     return Publish(found[1], _route(found[2]), size, _cost(body_bytes), head.is_last())
+
+
+def _add(gate: Gate, lane: tuple[str, bool], ticket: Ticket) -> None:
+    """Queue a request. A large one keeps its place while its caller waits, as it is costly to resend."""
+    if ticket.cost > _cost(_CHUNKED_BYTES):
+        ticket.stale_s = inf
+    gate.add(lane, ticket)
 
 
 def _cost(body_bytes: int) -> int:

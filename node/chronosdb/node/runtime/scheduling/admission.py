@@ -62,12 +62,14 @@ _SOURCES_MAX: Final = 1024
 class Ticket(ABC):
     """A request or a connection that waits at a gate."""
 
-    __slots__ = ("cost", "is_admitted", "may_refuse", "since_s")
+    __slots__ = ("cost", "is_admitted", "may_refuse", "since_s", "stale_s")
 
     def __init__(self, cost: int, *, may_refuse: bool = True) -> None:
         self.cost = cost
         self.may_refuse = may_refuse
         self.since_s = 0.0
+        #: A gate that sheds refuses the ticket after this wait.
+        self.stale_s = _STALE_S
         #: None until the gate decides.
         self.is_admitted: bool | None = None
 
@@ -325,7 +327,7 @@ class Gate:
             if self._gone >= max(_GONE_MIN, self.waiting // _GONE_SHARE):
                 self._shed(now_s)
             return True
-        is_stale = bool(self._room) and waited_s >= _STALE_S
+        is_stale = bool(self._room) and waited_s >= ticket.stale_s
         self.refused += is_stale
         return is_stale
 
