@@ -27,6 +27,11 @@ KNOWN: tuple[Known, ...] = (
         ("no_idle_capacity",),
         ("limited, just after a machine stopped",),
     ),
+    Known(  # As in cluster:131003.
+        "a pull asks leaders in turn, so a silent one holds up the others' events for 3 s",
+        ("no_idle_capacity",),
+        ("pulling, just after a leader fell silent",),
+    ),
 )
 
 

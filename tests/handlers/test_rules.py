@@ -904,6 +904,25 @@ def test_celery_is_known_to_start_one_less_urgent_task_after_a_long_one(kind, la
     assert bool(known_as(finding)) == is_known
 
 
+@pytest.mark.parametrize(
+    ("kind", "machine", "start_s", "is_known"),
+    [
+        ("pull", 1, 4.4, True),
+        ("pull", 1, 4.6, False),
+        ("pull", 2, 4.4, False),
+        ("async", 1, 4.4, False),
+    ],
+)
+def test_a_silent_leader_is_known_to_hold_up_pulls_only_briefly(kind, machine, start_s, is_known):
+    program, history = case([(B, start_s)], kind=kind, outages=[(machine, 1, 2)])
+    history.publishes[B].called_s = history.publishes[B].acked_s = 1
+    own = partition_for(b"a", b"", 2)
+    history.terms = {("t", own): [Term(-9, "m0", 0, 1)], ("t", 1 - own): [Term(-9, "m1", 1, 1)]}
+    findings = judge(replace(program, machines=(1, 1, 1), partitions=2), history)
+    [finding] = [one for one in findings if one.rule == "no_idle_capacity"]
+    assert bool(known_as(finding)) == is_known
+
+
 @pytest.mark.parametrize(("start_s", "is_known"), [(4.4, True), (4.6, False)])
 def test_a_stopped_machine_is_known_to_keep_its_share_of_a_limit_only_briefly(start_s, is_known):
     program, history = case([(B, start_s)], limits={"rate": 50}, outages=[(1, 1, 2)])

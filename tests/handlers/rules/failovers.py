@@ -25,6 +25,8 @@ TAKEOVER_S = 1.5
 _NOTICE_S = 1.0
 #: A limit's share that a lost node had is lent to another within this time.
 _SHARE_S = 3.5
+#: A node stops waiting for a silent peer's answer within this time.
+_SILENCE_S = 3.5
 #: A machine that has returned counts for a majority within this time.
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
@@ -65,6 +67,12 @@ def circumstances(view, begin_s, end_s):
     for _, down_s, _ in history.outages if history.terms else ():
         if down_s <= begin_s and end_s < down_s + _SHARE_S and overlap(limited, down_s, down_s):
             yield "limited, just after a machine stopped"
+    if view.group.kinds <= set(OVER_HTTP):
+        places = [role for role in history.terms if role[0] == view.program.topic]
+        for term, until_s in (pair for place in places for pair in _terms(history, place)):
+            for down_s, _ in _outages(history, term.machine, term.begin_s, until_s):
+                if down_s <= begin_s and end_s < down_s + _SILENCE_S:
+                    yield "pulling, just after a leader fell silent"
 
 
 @lru_cache(maxsize=4096)
