@@ -116,6 +116,17 @@ async def test_a_request_that_times_out_leaves_its_connection_usable(clock, monk
         assert (await call(stream, "events", payload="")).status == 200
 
 
+async def test_a_pull_leases_nothing_once_its_client_has_stopped_sending(clock):
+    async with standalone_api(clock) as (api, node), connected(node.node.http) as stream:
+        await stream.send_all(request("groups/g/pull", wait=60))
+        await trio.sleep(1)
+        await stream.send_eof()
+        await trio.sleep(1)
+        await api.post("/topics/t/events", payload="")
+        await trio.sleep(1)
+        assert len((await api.post("/topics/t/groups/g/pull"))["events"]) == 1
+
+
 class Spawned(trio.abc.Instrument):
     """Notes the tasks that one task starts in its own nurseries."""
 
