@@ -58,6 +58,7 @@ async def test_running_jobs_take_few_requests_and_connections(scene):
 
 async def test_requests_do_not_pile_up_at_a_node_that_stands_still(scene, node):
     await start_jobs(scene)
+    held = scene.proxy.connections
     with frozen(node):
         requests = await requests_within(scene, 10)
     await trio.sleep(2)  # Time for a repeat, if the standstill has ended a lease.
@@ -65,7 +66,7 @@ async def test_requests_do_not_pile_up_at_a_node_that_stands_still(scene, node):
     await scene.drained()
     assert sorted(scene.ids()) == JOBS
     assert requests <= 20
-    assert scene.proxy.most_connections <= 5
+    assert scene.proxy.most_connections <= held + 5  # A renewal, and its four extra tries.
 
 
 async def test_many_calls_at_once_all_succeed_despite_a_standstill(scene, node):
