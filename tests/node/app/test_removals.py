@@ -90,6 +90,13 @@ async def move(db):
 
 async def keep_busy(db, node, chore):
     await make_work(db, "brief", "t", **({"replication": 2} if hasattr(node, "name") else {}))
+    if chore == "relays":  # One transaction has too few pauses.
+        async with (
+            db.consume("brief", group="h", mode="shared") as events,
+            (await anext(events)).transaction() as tx,
+        ):
+            tx.publish("t", b"effect")
+        await db.delete_group("brief", "h")
     if chore == "packing":
         await db.update_topic("brief", retention="1d")
         await split(db)
