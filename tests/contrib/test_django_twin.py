@@ -220,7 +220,7 @@ class Trial:
         return self._enter(running_postgresql(standby_of))
 
     def _migrate(self, port, caches=None, **database):
-        dsn = f"postgresql://127.0.0.1:{port}/postgres" if port else "sqlite:///shop.db"
+        dsn = f"postgresql://postgres@127.0.0.1:{port}/postgres" if port else "sqlite:///shop.db"
         values = settings_of(self._tasks, database_at(dsn) | database)
         values["INSTALLED_APPS"] += ["django_tasks_db", "tests.contrib.django_shop"]
         write_site(self._directory, values | ({"CACHES": caches} if caches else {}))
