@@ -75,8 +75,7 @@ class Chunk:
         self.batch = ReadBatch(message.batch)
         self.nbytes = len(message.batch)
         self.end = count = self.batch.count
-        #: The subscription that holds the leases.
-        self.attachment = attachment
+        self.attachment = attachment  #: The subscription that holds the leases.
         #: The credits that the events use. They stay with the node that delivered them.
         self.account = attachment.account
         #: The object that announces starts to the node, if any, and its number for the first event.
@@ -127,8 +126,7 @@ class Chunk:
         self.acked: set[int] = set()
         #: The settled events that were nacked or released, and which a late ack can still finish.
         self.returned: set[int] = set()
-        #: The events whose inner transaction or `with` block was cancelled or failed. The enclosing
-        #: block must not ack them.
+        #: The events whose inner transaction or `with` block broke off. No outer block acks them.
         self.aborted: frozenset[int] = frozenset()
         #: The events whose stop was requested. Each joins `aborted` once its handler learns of that.
         self.stopping: frozenset[int] = _NONE
