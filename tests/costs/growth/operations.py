@@ -11,13 +11,16 @@ from operator import attrgetter
 
 from chronosdb.client import Event
 from tests.costs.growth.table import SETUP
+from tests.node.partition import support
 from tests.support.http_api import Api
 from tests.support.secured import ADMIN_TOKEN
 
 DAY_MS = 86_400_000
-#: The key and name of five events, with the ids "mine0" to "mine4". The others alternate between "a" and "b".
+#: The key and name of five events, with the ids "mine0" to "mine4". The many alternate between "a" and "b".
 MINE = "mine"
+_OTHER = "other"
 _BATCH = 250
+_UNINDEXED_BYTES_MAX = 2**20
 
 
 async def store(node, db, state, count):
@@ -26,7 +29,7 @@ async def store(node, db, state, count):
     await db.create_group("t", "g")
     due_ms = node.now_ms + DAY_MS if state in {"pending", "cancelled"} else None
     names = [(f"e{n}", "ab"[n % 2]) for n in range(count)]
-    names += [(f"{MINE}{n}", MINE) for n in range(5)]
+    names += [(f"{MINE}{n}", MINE) for n in range(5)] + [(_OTHER, _OTHER)]
     events = [
         Event(payload=b"x", message_id=one, key=key, meta={"task": key}, schedule_ts=due_ms)
         for one, key in names
@@ -47,10 +50,18 @@ async def store(node, db, state, count):
     await node.wait(1000)
 
 
+async def _read_unindexed_keys(node, db):
+    """Make the first search by key, which also reads the end of the log, whatever the store's size."""
+    assert support.state(node).keys.backlog_bytes < _UNINDEXED_BYTES_MAX
+    await db.count_pending("t", key=_OTHER)
+
+
 async def run(name, node, db, count):
     """Make one call on a store of `count` events, as a row for `costs_of`."""
     state, call = (BULK | SINGLE)[name]
     await store(node, db, state, count)
+    if name in SINGLE:
+        await _read_unindexed_keys(node, db)
     yield SETUP
     result = call(Api(node, token=ADMIN_TOKEN) if name.startswith("http:") else db)
     found = [one async for one in result] if isinstance(result, AsyncIterable) else await result

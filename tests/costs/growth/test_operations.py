@@ -43,5 +43,6 @@ def test_no_step_of_a_bulk_operation_exceeds_the_budget(name, count):
 @pytest.mark.parametrize("name", SINGLE)
 def test_a_call_about_one_event_or_key_does_not_follow_the_store(name, count):
     row = partial(run, name)
+    costs_of(row, 10)  # A process's first call also imports modules.
     few, many = (costs_of(row, size)["call"] for size in (count // 10, count))
     assert many.total() <= GROWTH_MAX * few.total(), (many - few).most_common(3)
