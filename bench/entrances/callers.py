@@ -157,5 +157,7 @@ class Callers:
                 raise BenchError(f"POST {route} failed: {response[:300]!r}")
             return json.loads(response or "{}")
 
-        with closing(writer):
+        try:
             yield post
+        finally:
+            writer.transport.abort()  # A close of TLS would outlast the event loop.
