@@ -1,5 +1,6 @@
 """The stories of Celery's tasks tell how they have ended, in real workers of each pool."""
 
+import celery
 import pytest
 
 from chronosdb.client.sync import connect
@@ -124,6 +125,8 @@ def test_an_option_adds_the_message_and_the_traceback(server, db, tmp_path, name
 @each_ack
 @pytest.mark.parametrize("pool", POOLS)
 def test_a_task_that_fails_during_a_clean_stop_is_reported(server, db, tmp_path, task, pool):
+    if pool == "prefork" and celery.VERSION < (5, 7):
+        pytest.skip("on any broker, this Celery ignores the result of a task that ends in a stop")
     site = new_site(server, tmp_path, f"stop-{pool}-{task.split()[1]}")
     with site.app, site.worker(pool, "-c", "1") as worker:
         sent = [site.send(task, str(n), "raise") for n in range(8)]
