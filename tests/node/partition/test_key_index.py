@@ -37,8 +37,9 @@ def reads(monkeypatch):
     pages = Fetcher.pages
 
     async def counted(self, offsets, *args):
-        counts.append(len(offsets))
-        return await pages(self, offsets, *args)
+        found = await pages(self, offsets, *args)
+        counts.append(sum(page.batch.count for page in found))
+        return found
 
     monkeypatch.setattr(Fetcher, "pages", counted)
     return counts

@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 import numpy as np
 import trio
 
-from chronosdb.node.partition.index.lookup import Lookup
+from chronosdb.node.partition.index.lookup import EVENTS_MAX, Lookup
 from chronosdb.node.partition.reading.key_search import find_key
 from chronosdb.node.partition.reading.old_search import OldSearch
 from chronosdb.node.partition.reading.resources import ReadResources
@@ -36,6 +36,8 @@ READ_BYTES: Final = 4 * 1024 * 1024
 _BACKLOG_EVENTS: Final = 256
 #: Such a read is a *scan* if it picks this many scattered events from the log, without the index.
 _SCAN_EVENTS: Final = 64
+#: One step of heavy work picks at most this many runs of events from the log's unindexed end.
+_STEP_RUNS: Final = 1024
 
 
 class Fetcher:
@@ -123,6 +125,7 @@ class Fetcher:
         used = reader or self.reader()
         if self._is_bulk:
             nbytes = min(nbytes, STEP_BYTES)
+            offsets = self._one_step(offsets[:EVENTS_MAX])
 
         def read() -> list[Page]:
             return self._lookup.read(used, offsets, nbytes)
@@ -131,6 +134,15 @@ class Fetcher:
         if reader is None:
             self._keep(used)
         return self._shown(offsets, pages)
+
+    def _one_step(self, offsets: Int64s) -> Int64s:
+        """Return the first of these offsets, so that few must be picked from the log one by one."""
+        if len(offsets) <= _STEP_RUNS:
+            return offsets
+        files = self._state.index.files
+        is_unindexed = offsets >= (files[-1].header.stop_offset if files else 0)
+        starts = np.flatnonzero(is_unindexed[1:] & (np.diff(offsets) != 1))
+        return offsets[: starts[_STEP_RUNS] + 1] if len(starts) > _STEP_RUNS else offsets
 
     async def at_positions(
         self,
