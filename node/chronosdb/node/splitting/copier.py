@@ -34,6 +34,8 @@ _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 128
 #: A copy's views are saved after this much of the log, which bounds their memory.
 _SAVE_BYTES: Final = 16 * 1024 * 1024
+#: They are also saved after this many rows of outcomes, because one step writes them all.
+_SAVE_ROWS: Final = 4096
 #: Clients wait while a copy is opened, which reads its last segment and applies the records after its
 #: checkpoint. Neither is longer than this.
 _OPENING_BYTES: Final = 256 * 1024
@@ -155,6 +157,9 @@ class Copier:
             began_s = trio.current_time()
             if source.phase is SplitPhase.COPYING:  # After that, clients wait for the copies.
                 run = self._env.heavy.run
+                for copy in self._copies:
+                    if copy.state.outcomes.unsaved >= _SAVE_ROWS:
+                        await run(self._save_midway, copy)
             nbytes = await run(self._copy, log, self.end_lsn, source.committed_lsn)
             if self._has_caught_up or source.committed_lsn - self.end_lsn > NEAR_BYTES:
                 self.copied_lsn = self.end_lsn
@@ -225,6 +230,15 @@ class Copier:
         self._has_caught_up |= catches_up
         self.end_lsn = start_lsn + len(raw)
         return len(raw)
+
+    def _save_midway(self, copy: OpenReplica) -> None:
+        """Save a copy between two steps. After an error, the copies must begin anew."""
+        end_lsn, self.end_lsn = self.end_lsn, None
+        if copy.log.has_space():
+            self._mark()
+            copy.log.sync()
+            self._save(copy)
+        self.end_lsn = end_lsn
 
     def _save(self, copy: OpenReplica) -> None:
         """Write a checkpoint without the timers that have fired, which an opening would have to skip."""

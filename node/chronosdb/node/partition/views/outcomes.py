@@ -255,6 +255,11 @@ class Outcomes(View):
                 found.append(Mark(group, first, last + 1, tag, lsn, value[_VALUE.size :]))
         return sorted(found, key=lambda mark: mark.lsn)
 
+    @property
+    def unsaved(self) -> int:
+        """The number of rows that the next checkpoint will write."""
+        return sum(map(len, self._fresh.values()))
+
     def begin_checkpoint(self, cut: Cut) -> Changes:
         """Capture the new rows, and drop those of positions that the log no longer holds."""
         assert not self._writing
