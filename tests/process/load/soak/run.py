@@ -125,7 +125,8 @@ async def _found(cluster: MachineCluster, folder: Path, origin: str) -> dict[str
 async def _repeat(traffic: Traffic, name: str, outcome: Outcome) -> None:
     for number in count():
         try:
-            with trio.fail_after(_ROUND_S):
+            # httpx leaks its socket if it is cancelled in a TLS handshake.
+            with trio.fail_after(_ROUND_S, shield=True):
                 await getattr(traffic, name)(number)
         except Exception:
             logger.exception("round %d of %s failed", number, name)
