@@ -303,5 +303,15 @@ def test_a_timer_that_is_published_during_a_load_fires():
         model.fire_all_that_is_due(400)
 
 
+def test_a_slow_read_keeps_the_pages_that_checkpoints_merge():
+    model = TimersAgainstADictionary()
+    with model.stack:
+        model.start(160, 7)
+        model.publish_through_checkpoints([[DAY_MS, 9 * DAY_MS]])
+        model.begin_or_end_a_slow_read()
+        model.publish_through_checkpoints([[n * DAY_MS, n * DAY_MS + 1] for n in range(2, 9)])
+        model.begin_or_end_a_slow_read()
+
+
 TestTimers = pytest.mark.long(TimersAgainstADictionary.TestCase)
 TestTimers.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
