@@ -149,7 +149,12 @@ def test_idle_connections_outlast_those_of_common_pools_and_load_balancers():
 
 @pytest.mark.parametrize("responses", [0, 1])
 @pytest.mark.parametrize(
-    "request_bytes", [b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n", PREFACE + NO_SETTINGS]
+    "request_bytes",
+    [
+        b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n",
+        b"GET /health HTTP/1.1\nHost: a\n\n",
+        PREFACE + NO_SETTINGS,
+    ],
 )
 async def test_a_connection_that_the_client_closed_is_released_at_once(request_bytes, responses):
     """Otherwise clients without a pool would use up the file descriptors."""
