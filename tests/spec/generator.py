@@ -72,6 +72,8 @@ SPLIT_SEEDS = 10**9
 STOP_SEEDS = 2 * 10**9
 #: From this seed on, unfinished events outlast the dedup window in every program.
 AGING_SEEDS = 3 * 10**9
+#: In these seeds, a group has limits per key and pulls over HTTP, where the model knows a key's rate.
+RATE_SEEDS = range(4 * 10**9, 5 * 10**9)
 #: Above `TABLE_SEEDS`, the multiples of this also pause and resume a queue and its priorities.
 PRIORITY_EVERY = 7
 LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
@@ -116,6 +118,7 @@ THEMES = (
     Theme("limit_pending replace keep advance", {"partitions": 1}, via="transaction", later=0.9),
 )
 STOPPING = Theme("publish cancel receive restart transact release", later=0.1)
+RATED = Theme("limit_keys crowd receive ack", group={"mode": "fair", "consumer": "http"}, later=0.1)
 AGING = Theme(
     "cancel get nack receive advance",
     {"max_attempts": 12, "forgets": True},
@@ -131,7 +134,8 @@ class Generator:
         themes = [one for one in THEMES if self._left_out.isdisjoint(one.steps.split())]
         is_stopping = seed >= STOP_SEEDS and seed % 2 == 0
         theme = STOPPING if is_stopping else themes[seed % len(themes)]
-        self._theme = theme = AGING if seed >= AGING_SEEDS else theme
+        theme = AGING if seed >= AGING_SEEDS else theme
+        self._theme = theme = RATED if seed in RATE_SEEDS else theme
         self._stops = Random(f"stops {seed}")
         self._overloads = Random(f"overloads {seed}")
         self._overload_share = 0.02 * (seed > TABLE_SEEDS)

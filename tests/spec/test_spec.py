@@ -13,6 +13,7 @@ from tests.spec.generator import (
     AGING_SEEDS,
     FIXED_SEEDS,
     PRIORITY_EVERY,
+    RATE_SEEDS,
     SPLIT_SEEDS,
     STOP_SEEDS,
     THEMES,
@@ -46,6 +47,11 @@ def seeds_about(step):
 
 @pytest.mark.parametrize("seed", soak_after(4, seeds_about("limit_keys")))
 def test_limits_per_key_agree_with_the_model(seed):
+    agrees(seed, 1)
+
+
+@pytest.mark.parametrize("seed", soak_after(4, RATE_SEEDS[:12]))
+def test_rates_per_key_agree_with_the_model(seed):
     agrees(seed, 1)
 
 
