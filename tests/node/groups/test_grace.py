@@ -115,7 +115,7 @@ async def test_a_job_outlasts_the_absence_of_a_majority(clock):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("is_silent", "outage_s"), [(False, 4), (True, 8)])
+@pytest.mark.parametrize(("is_silent", "outage_s"), [(False, 7), (True, 9)])
 async def test_an_ack_finds_the_leader_that_delivered_its_event(clock, is_silent, outage_s):
     """The worker has missed the change of leader, and its connections return one by one."""
     streams = []
