@@ -7,6 +7,7 @@ import trio
 
 from chronosdb.client import Event
 from chronosdb.node.partition.erasing import copies
+from chronosdb.node.splitting import copier
 from chronosdb.raft import FeatureLevel
 from tests.crash.cleaning_script import CleaningScript
 from tests.node.backup.support import source
@@ -229,3 +230,23 @@ def test_every_crash_state_of_the_cleaning_is_whole(seed, one_in):
     tally = CleaningScript(seed, one_in).run()
     assert tally.states > 50
     assert not tally.violations, tally.violations[:3]
+
+
+@pytest.mark.long
+async def test_failures_outlast_copies_that_are_saved_midway(autojump_clock, monkeypatch):
+    monkeypatch.setattr(copier, "_SAVE_ROWS", 10)
+    names = [f"e{n}" for n in range(2 * copier._STEP_RECORDS)]
+    async with broker(autojump_clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await db.publish_many("t", [Event(payload=b"", message_id=one, key=one) for one in names])
+        async with db.consume("t", group="g", mode="shared") as jobs:
+            for _ in names:
+                job = await anext(jobs)
+                await job.nack(3600, reason=job.message_id)
+        for _ in range(8):  # The last part of a log is copied without such saves.
+            await db.publish("t", bytes(copier.NEAR_BYTES // 4), after="1d")
+        await db.split_topic("t", 2)
+        assert (await db.topic("t")).partitions == 2
+        for name in names:
+            outcome = (await db.story("t", name, key=name)).of("g")
+            assert [one.reason for one in outcome.failures] == [name]
