@@ -39,6 +39,8 @@ _SETTINGS: Final = {
 }
 _SAMPLES: Final = 400
 _ROUND_S: Final = 180
+#: These finish their last round, because httpx leaks its socket if it is cancelled in a TLS handshake.
+_OVER_HTTP: Final = frozenset({"http", "http_kept", "dashboard", "refusals"})
 #: A busy host causes failovers, which can fail a request.
 _FAILED_SHARE: Final = 0.05
 
@@ -125,8 +127,7 @@ async def _found(cluster: MachineCluster, folder: Path, origin: str) -> dict[str
 async def _repeat(traffic: Traffic, name: str, outcome: Outcome) -> None:
     for number in count():
         try:
-            # httpx leaks its socket if it is cancelled in a TLS handshake.
-            with trio.fail_after(_ROUND_S, shield=True):
+            with trio.fail_after(_ROUND_S, shield=name in _OVER_HTTP):
                 await getattr(traffic, name)(number)
         except Exception:
             logger.exception("round %d of %s failed", number, name)
