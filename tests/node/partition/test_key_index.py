@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event
+from chronosdb.node.partition import pending
 from chronosdb.node.partition.reading import key_search
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.views import key_index
@@ -70,6 +71,16 @@ async def test_a_search_finds_events_that_the_indexer_has_not_reached(autojump_c
         await fill(db, 4, keys=2)
         assert not rows(node)
         assert await db.count_pending("t", key="k1") == 2
+
+
+async def test_a_key_too_frequent_for_the_index_is_listed_by_due_time(autojump_clock, monkeypatch):
+    monkeypatch.setattr(key_search, "FOUND_MAX", 2)
+    monkeypatch.setattr(pending, "FOUND_MAX", 2)
+    async with broker(autojump_clock) as node, node.library() as db:
+        await db.create_topic("t")
+        for key, after_ms in zip("aabab", (5, 3, 2, 4, 1), strict=True):
+            await db.publish("t", b"x", key=key, at=FAR_MS + after_ms)
+        assert [event.offset async for event in db.pending("t", key="a")] == [1, 3, 0]
 
 
 @pytest.mark.long

@@ -354,11 +354,12 @@ async def _has_name(partition: Partition, offsets: Int64s, task: str) -> list[bo
 async def has_key(partition: Partition, offsets: Int64s, key: bytes) -> Bools:
     """Tell for each of the events at `offsets` whether it has `key`."""
     mask = np.zeros(len(offsets), dtype=np.bool_)
+    rows = offsets.argsort()  # In the log's order, the steps decode each record only once.
 
     def compare(first: int, events: EventPage) -> None:
-        mask[first:][events.with_key(key)] = True
+        mask[rows[first:][events.with_key(key)]] = True
 
-    await partition.events.bulk.visit(offsets, compare)
+    await partition.events.bulk.visit(offsets[rows], compare)
     return mask
 
 
