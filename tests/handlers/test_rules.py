@@ -735,6 +735,27 @@ def test_the_repeat_of_a_killed_workers_job_needs_its_own_reason(at_s, line, is_
 
 
 @pytest.mark.parametrize(
+    ("named", "acked_s", "is_broken"), [("x", inf, False), ("x", 0, True), (A.name, inf, True)]
+)
+def test_only_a_django_task_of_a_failed_batch_has_an_unknown_id(named, acked_s, is_broken):
+    line = parse(1, f"jobs will run again: reason=nacked topic=t group=g count=1 ids='{named}'")
+    program, history = case([(_FAILS, 0), (_FAILS, 1), (A, 2)], reasons=[line])
+    history.calls[0].has_failed = True
+    vars(history.publishes[_FAILS]).update(via="django", acked_s=acked_s)
+    assert ("repeats_have_reasons" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("failures", "is_broken"), [(5, False), (4, True)])
+def test_the_failures_of_celerys_copy_can_make_a_dead_letter(failures, is_broken):
+    starts = [(A, at_s) for at_s in range(1 + failures)]
+    revoke = Change("revoke", A, 0)
+    program, history = case(starts, changes=[revoke], **reading("dead letters", [("g", A.name)]))
+    for call in history.calls[1:]:
+        call.has_failed = True
+    assert ("attempts_are_fair" in broken(replace(program, queue="celery"), history)) == is_broken
+
+
+@pytest.mark.parametrize(
     ("name", "was_killed", "is_broken"),
     [("interrupted", False, True), ("interrupted", True, True), ("worker_lost", True, False)],
 )

@@ -126,10 +126,10 @@ class GroupView:
         self.group = group
         self.tags = (group.mode, *group.kinds)
         self.lives = [one for one in history.lives if one.group is group]
-        self.calls = [one for one in history.calls if one.life.group is group]
-        self.calls.sort(key=lambda call: call.start_s)
-        if "celery" not in group.kinds and self.program.queue == "celery":
-            self.calls = self._without_copies()
+        self.calls_with_copies = [one for one in history.calls if one.life.group is group]
+        self.calls_with_copies.sort(key=lambda call: call.start_s)
+        has_copies = "celery" not in group.kinds and self.program.queue == "celery"
+        self.calls = self._without_copies() if has_copies else self.calls_with_copies
         #: The calls to which the group's mode and limits apply. A second priority has its own.
         self.main_calls = [one for one in self.calls if not one.job.is_side]
         self.by_job = defaultdict(list)
@@ -151,7 +151,7 @@ class GroupView:
         """Return the calls without those that may be for a copy that Celery has stored."""
         done = set()
         calls = []
-        for call in self.calls:
+        for call in self.calls_with_copies:
             if call.job not in done or not self.around.ledger.may_be_stored_again(call.job):
                 calls.append(call)
             if not call.has_failed:

@@ -96,7 +96,6 @@ def outcomes_are_true(view):
 
 def _logged(view, earlier, later):
     """Return the reasons in the lines that name a job, and in those that may stand for it."""
-    message_id = view.history.publishes[earlier.job].message_id
     # A frozen process prints its line when it runs again, and a node needs its disk for the ids.
     delays = widened([*earlier.life.stalls, *view.around.outages], _LINE_S, _LINE_S)
     until_s = max([later.start_s, *(b for a, b in delays if a <= later.start_s)])
@@ -107,8 +106,16 @@ def _logged(view, earlier, later):
         if one.group in {view.group.name, None}
         if earlier.start_s <= one.at_s <= until_s + (_LINE_S if one.group else _SUMMARY_S)
     ]
-    named = [one.name for one in lines if message_id in one.ids]
+    named = [one.name for one in lines if _may_name(view, one, earlier.job)]
     return named, [one.name for one in lines if not one.is_complete]
+
+
+def _may_name(view, line, job):
+    """Django chooses its tasks' ids, and the producer returns none for a batch that has failed."""
+    publishes = view.history.publishes
+    if publishes[job].via == "django" and publishes[job].acked_s == inf:
+        return bool(line.ids - {one.message_id for one in publishes.values()})
+    return publishes[job].message_id in line.ids
 
 
 def _justified(view, earlier, later):

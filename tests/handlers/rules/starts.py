@@ -46,10 +46,11 @@ def attempts_are_fair(view):
     for reading in view.history.read("dead letters"):
         yield Judged(sum(name == view.group.name for name, _ in reading.value))
         for job in view.history.publishes:
-            calls = view.by_job.get(job, ())
+            if (view.group.name, job.name) not in reading.value:
+                continue
+            calls = [one for one in view.calls_with_copies if one.job == job]
             failures = sum(one.has_failed or view.may_have_lost_lease(one) for one in calls)
-            is_deserved = (job.then == "reject" and calls) or failures >= 5
-            if (view.group.name, job.name) in reading.value and not is_deserved:
+            if not (job.then == "reject" and calls) and failures < 5:
                 yield f"{job.name} is a dead letter after {failures} failed calls"
 
 
