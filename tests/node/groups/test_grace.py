@@ -338,6 +338,24 @@ async def test_a_release_that_a_leader_without_a_majority_refuses_is_repeated(no
         assert await received(events, 15) == ["a"]
 
 
+@pytest.mark.long
+async def test_an_event_whose_claim_fails_without_a_majority_is_delivered_again(nodes):
+    [leader] = (await nodes.topic(partitions=1)).leaders
+    others = [node for node in nodes.running if node.name != leader]
+    async with nodes.library() as db, join(db, "fair", max_stall=3600) as events:
+        await db.update_group("t", "g", key_rate=1)
+        await publish(db, "a")
+        await trio.sleep(1)
+        for node in others:
+            await node.kill()
+        await trio.sleep(5)
+        assert await received(events, 2) == []
+        async with trio.open_nursery() as nursery:
+            for node in others:
+                nursery.start_soon(node.start)
+        assert await received(events, 15) == ["a"]
+
+
 @pytest.mark.parametrize("patience_s", [1, 60])
 async def test_an_ack_that_is_given_up_during_an_outage_still_counts(clock, patience_s):
     async with standalone(clock, "a") as (node, db), join(db) as events:

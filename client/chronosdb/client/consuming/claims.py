@@ -7,7 +7,6 @@ lease may have ended before the client read the delivery. See `permits.py` for a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 
 import anyio
 
@@ -36,7 +35,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     """Claim those of the events just taken that need it, and return the events that may be started.
 
     Events that the node refuses are dropped. Those that can no longer start, as when they expired
-    meanwhile, are released. If the call is cancelled, all of them are released.
+    meanwhile or their claim failed, are released. If the call is cancelled, all of them are released.
     """
     asked_s = anyio.current_time()
     uncounted_s = inbox.uncounted_s()
@@ -44,7 +43,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
         part.chunk.claiming.update(part.indices)
     try:
         requests = [(part, _ask(part)) for part in slices]
-        refused = [await _refused(part, replies, asked_s) for part, replies in requests]
+        refused = [await _refused(inbox, part, replies, asked_s) for part, replies in requests]
     except BaseException:
         for part in slices:
             inbox.release(part.chunk, part.indices, "unstarted")
@@ -81,15 +80,17 @@ def _ask(part: Slice) -> dict[ResponseFuture, list[int]]:
 
 
 async def _refused(
-    part: Slice, responses: dict[ResponseFuture, list[int]], asked_s: float
+    inbox: Inbox, part: Slice, responses: dict[ResponseFuture, list[int]], asked_s: float
 ) -> list[int]:
-    """Wait for the responses to a slice's claims, and return the indices that were not granted."""
+    """Wait for the responses to a slice's claims, and return the indices that the node refused."""
     chunk = part.chunk
     refused = []
     for response, indices in responses.items():
-        granted = []
-        with suppress(ChronosError):  # The node redelivers events that are not claimed.
+        try:
             granted = decode_runs((await response.wait(m.Claimed)).runs)
+        except ChronosError:  # A leader without a majority keeps its leases, which can last hours.
+            inbox.release(chunk, indices, "unstarted")
+            continue
         if granted and chunk.attachment.age_s > chunk.lease_s / 2:
             chunk.attachment.clock.doubt()  # The delivery was not as old as it looked.
         for i in indices:
