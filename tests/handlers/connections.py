@@ -29,6 +29,8 @@ class DelayedStream(anyio.abc.ByteStream):
         self.deaf_until_s = 0.0
         #: Whether a NAT has forgotten the connection, and drops its bytes without a word.
         self.is_forgotten = False
+        #: Its row in `Life.relays`, if the balancer has chosen its machine.
+        self.relay = None
         self._stream = stream
         self._latency_s = latency_s
         self._sent_s = sent_s
@@ -67,6 +69,8 @@ class DelayedStream(anyio.abc.ByteStream):
 
     def close(self):
         self._sender.close()
+        if self.relay is not None:
+            self.relay[2] = min(self.relay[2], trio.current_time())
 
 
 def without_slots(data):
@@ -127,6 +131,8 @@ class Connections:
         dial = self._balance if self._is_balanced else self._world.stage.dial
         plain = AnyioStream(await dial(host, port))
         self._streams.append(DelayedStream(plain, self._latency_s, self._sent_s, self.rewrite))
+        if self._is_balanced:
+            self._streams[-1].relay = self._relays[-1]
         self._world.start_soon(self._streams[-1].carry)
         return self._streams[-1]
 
@@ -138,6 +144,6 @@ class Connections:
             with suppress(OSError), trio.move_on_after(_BALANCER_S):
                 number = next(self._turns) % len(machines)
                 stream = await stage.dial(*machines[number])
-                self._relays.append((trio.current_time(), number))
+                self._relays.append([number, trio.current_time(), inf])
                 return stream
         raise OSError(f"cannot reach {host}")

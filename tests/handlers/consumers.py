@@ -428,6 +428,15 @@ class PullProcess(InProcess):
             ):
                 told.set()
 
+    def _turn_to(self, number):
+        """Note which machine relays the requests from now on."""
+        relays = self.life.relays
+        if relays and relays[-1][0] == number:
+            return
+        if relays:
+            relays[-1][2] = trio.current_time()
+        relays.append([number, trio.current_time(), inf])
+
     async def _post(self, verb, within_s, **fields):
         """Repeat a request until a machine answers it."""
         stage = self._world.stage
@@ -435,8 +444,7 @@ class PullProcess(InProcess):
         while True:
             turn = self._turn
             number = turn % len(stage.machines)
-            if not self.life.relays or self.life.relays[-1][1] != number:
-                self.life.relays.append((trio.current_time(), number))
+            self._turn_to(number)
             with trio.move_on_after(within_s) as scope, suppress(OSError):
                 await trio.sleep(self._world.program.latency_s)
                 response = await stage.machines[number].post(path, fields)

@@ -45,8 +45,8 @@ class Life:
     evicted_s: list[float] = field(default_factory=list)
     #: When it sent something to a node.
     sent_s: list[float] = field(default_factory=list)
-    #: When it turned to a machine that relays its requests, with that machine's number.
-    relays: list[tuple[float, int]] = field(default_factory=list)
+    #: The number of each machine that relayed its requests, with the beginning and the end of that.
+    relays: list[list[float]] = field(default_factory=list)
 
 
 @dataclass(eq=False)

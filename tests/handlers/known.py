@@ -32,6 +32,11 @@ KNOWN: tuple[Known, ...] = (
         ("no_idle_capacity",),
         ("pulling, just after a leader fell silent",),
     ),
+    Known(  # As in cluster:134041.
+        "a rejected job runs again, unexplained, if its leader crashes before the dead letter is stored",
+        ("repeats_have_reasons",),
+        ("rejected just before an outage",),
+    ),
 )
 
 

@@ -825,9 +825,7 @@ def test_a_slow_node_excuses_no_repeat():
     )
 
 
-def waits_on_a_cluster(
-    start_s, leaders, outages=(), *, relay=None, before=(), left_s=inf, **fields
-):
+def waits_on_a_cluster(start_s, leaders, outages=(), *, relays=(), before=(), left_s=inf, **fields):
     """Tell whether it is a finding that a job, due at 1 s, starts at `start_s` beside a free worker.
 
     `leaders` has the beginning and the machine of each term of the job's partition. Machine 2 leads
@@ -840,7 +838,7 @@ def waits_on_a_cluster(
     terms = [Term(at_s, "" if n is None else f"m{n}", n, 1) for at_s, n in leaders]
     history.terms = {("t", own): terms, ("t", 1 - own): [Term(0, "m2", 2, 1)]}
     history.lives[-1].left_s = left_s
-    history.lives[0].relays = [] if relay is None else [(0, relay)]
+    history.lives[0].relays = [[number, 0, inf] for number in relays]
     program = replace(program, machines=(1, 1, 1), partitions=2, settings={})
     return "no_idle_capacity" in broken(program, history)
 
@@ -908,10 +906,46 @@ def test_a_worker_that_has_gone_excuses_only_the_jobs_that_wait_out_the_grace(st
 
 
 @pytest.mark.parametrize(
-    ("relay", "start_s", "is_broken"), [(1, 5.9, False), (1, 6.1, True), (2, 2.1, True)]
+    ("relays", "start_s", "is_broken"),
+    [([1], 5.9, False), ([1, 2], 5.9, False), ([1], 6.1, True), ([2], 2.1, True)],
 )
-def test_an_outage_excuses_the_consumers_that_its_machine_relays(relay, start_s, is_broken):
-    assert waits_on_a_cluster(start_s, _STAYS, [(1, 1, 3)], relay=relay) == is_broken
+def test_an_outage_excuses_the_consumers_that_its_machine_relays(relays, start_s, is_broken):
+    assert waits_on_a_cluster(start_s, _STAYS, [(1, 1, 3)], relays=relays) == is_broken
+
+
+@pytest.mark.parametrize(
+    ("down_s", "start_s", "is_broken"), [(1, 4.4, False), (1, 4.6, True), (1.7, 4.4, True)]
+)
+def test_an_outage_prolongs_only_a_transfer_that_it_meets(down_s, start_s, is_broken):
+    spans = [Span("transfer", (0,), 0.9, 1)]
+    assert waits_on_a_cluster(start_s, _STAYS, [(1, down_s, 9)], spans=spans) == is_broken
+
+
+@pytest.mark.parametrize(("kind", "is_broken"), [("webhook", False), ("pull", True)])
+def test_only_a_webhook_needs_the_leader_of_the_first_partition(kind, is_broken):
+    assert partition_for(b"a", b"", 2) == 1
+    assert waits_on_a_cluster(4, _STAYS, [(2, 1, 3)], kind=kind) == is_broken
+
+
+@pytest.mark.parametrize(("joined_s", "is_broken"), [(1.5, False), (0, True)])
+def test_only_a_sole_member_that_is_frozen_keeps_a_buffer_of_urgent_jobs(joined_s, is_broken):
+    urgent = [(Job(f"side.{90 + n}", "side", 0, is_side=True), 20) for n in range(3)]
+    others = [(job, 2 + at_s, 1) for job, at_s in FLOOD]
+    program, history = with_priorities(*case([*others, *urgent], workers=2))
+    for job, _ in urgent:
+        history.publishes[job].called_s = history.publishes[job].acked_s = 1
+    history.lives[0].stalls = [(0.5, 20)]
+    history.lives[1].joined_s = joined_s
+    program = replace(program, machines=(1, 1, 1))
+    assert ("urgent_events_go_first" in broken(program, history)) == is_broken
+
+
+@pytest.mark.parametrize(("down_s", "is_known"), [(0.3, True), (0.9, False)])
+def test_a_rejection_is_known_to_be_lost_only_just_before_an_outage(down_s, is_known):
+    job = Job("a.0", "a", 0.2, "reject")
+    program, history = case([(job, 0), (job, 5)], outages=[[0, down_s, 4]])
+    [finding] = [one for one in judge(program, history) if one.rule == "repeats_have_reasons"]
+    assert bool(known_as(finding)) == is_known
 
 
 @pytest.mark.parametrize(

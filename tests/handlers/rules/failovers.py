@@ -31,6 +31,8 @@ _SILENCE_S = 3.5
 _REJOIN_S = 1.0
 #: A leader that hands over stops delivering at most this long before its successor is elected.
 _STEP_DOWN_S = 0.5
+#: A leader delivers again after this time, if the successor or the controller of a transfer is lost.
+_GIVE_UP_S = 1.25
 
 
 class _Break(NamedTuple):
@@ -99,6 +101,7 @@ def _breaks(view, place):
     terms = [pair for role in _roles(view, place) for pair in _terms(view.history, role)]
     relayed = list(_relay_outages(view))
     faults = [*relayed, *_without_majority(view.history), *view.around.restores]
+    faults += _broken_transfers(view.history)
     crashes = [*view.around.restores]
     for term, end_s in terms:
         outages = _outages(view.history, term.machine, term.begin_s, end_s)
@@ -118,6 +121,14 @@ def _breaks(view, place):
         begin_s = at_s - _STEP_DOWN_S
         found.append(_Break(begin_s, at_s, at_s, _grace(view, begin_s, at_s, is_mute=False)))
     return [*found, *_takeovers(view, place[0])]
+
+
+def _broken_transfers(history):
+    """Yield when leaders may have waited in vain, because a machine stopped during a transfer."""
+    transfers = widened(history.periods_of("transfer"), _STEP_DOWN_S)
+    for _, down_s, _ in history.outages:
+        if overlap(transfers, down_s, down_s):
+            yield down_s, down_s + _GIVE_UP_S
 
 
 def _takeovers(view, topic):
@@ -146,7 +157,8 @@ def _grace(view, begin_s, end_s, is_mute):
 def _roles(view, place):
     """Yield the roles whose holders a group needs for the jobs of one partition."""
     yield place
-    if view.limited("rate", "concurrency"):  # This partition's leader shares out the limits.
+    # This partition's leader shares out the limits, and makes a webhook's calls.
+    if view.limited("rate", "concurrency") or "webhook" in view.group.kinds:
         yield place[0], 0
     if view.group.mode == "ordered":  # It assigns the partitions.
         yield CONTROLLER
@@ -178,17 +190,14 @@ def _without_majority(history):
 def _relay_outages(view):
     """Yield when a consumer of the group depended on a machine that was out."""
     for life in view.lives:
-        for (begin_s, number), end_s in _with_ends(life.relays):
+        for number, begin_s, end_s in life.relays:
             yield from _outages(view.history, number, begin_s, min(end_s, life.left_s))
 
 
 def _terms(history, role):
-    return _with_ends(history.terms.get(role, []))
-
-
-def _with_ends(rows):
-    """Pair each row, whose first field is its beginning, with the beginning of the next."""
-    return zip(rows, [*(row[0] for row in rows[1:]), inf], strict=False)
+    """Pair each term of a role with the beginning of the next."""
+    terms = history.terms.get(role, [])
+    return zip(terms, [*(one.begin_s for one in terms[1:]), inf], strict=False)
 
 
 def _outages(history, machine, begin_s, end_s):

@@ -168,7 +168,21 @@ class _KeptByFrozen:
                 if is_first and len(own | {job}) <= life.plan.concurrency:
                     own.add(job)
                     return True
+                if self._is_sent_to_sole_member(job, stall, end_s):
+                    return True
         return False
+
+    def _is_sent_to_sole_member(self, job, stall, end_s):
+        """Tell whether a job of the second priority went to a frozen worker that had no rival.
+
+        A sole member gets a whole buffer. On a cluster, the node that sent it may serve that worker
+        no other topic, and so allows for this topic's longer ack timeout.
+        """
+        view = self._view
+        sent_s = view.history.publishes[job].acked_s
+        is_sole = stall[0] <= sent_s < stall[1] and view.members(sent_s) == 1
+        is_kept = end_s < min(stall[1], sent_s + _SIDE_ACK_TIMEOUT_S) + MOVE_S
+        return job.is_side and view.program.is_cluster and is_sole and is_kept
 
     def _is_first_delivery(self, job, life: Life, stall, end_s):
         """Tell whether a job may have gone to a frozen worker whose silence no node was watching.
