@@ -825,6 +825,14 @@ def test_a_slow_node_excuses_no_repeat():
     )
 
 
+@pytest.mark.parametrize(("frozen_s", "is_broken"), [(0.5, False), (1.5, True)])
+def test_only_a_worker_that_was_frozen_in_an_outage_reconnects_late(frozen_s, is_broken):
+    program, history = case([(_LONG, 1.1), (B, 7.9, 1)], workers=2, outages=[[0, 0, 1]])
+    history.lives[1].stalls = [(frozen_s, 6)]
+    vars(history.publishes[B]).update(called_s=4, acked_s=4)
+    assert ("no_idle_capacity" in broken(program, history)) == is_broken
+
+
 def waits_on_a_cluster(start_s, leaders, outages=(), *, relays=(), before=(), left_s=inf, **fields):
     """Tell whether it is a finding that a job, due at 1 s, starts at `start_s` beside a free worker.
 

@@ -225,11 +225,11 @@ def free_periods(view, life):
     own = [one for one in view.calls if one.life is life]
     running = [(one.start_s, one.end_s) for one in own]
     holes = [*at_least(life.plan.concurrency, running), *life.stalls, *_isolating(view, own)]
-    holes += (
-        widened([*view.around.outages, *view.around.restores], BACKOFF_S)
-        if _is_simple(view)
-        else []
-    )
+    if _is_simple(view):
+        away = [*view.around.outages, *view.around.restores]
+        # A worker that was frozen when the node returned has yet to reconnect.
+        away += [stall for stall in life.stalls if any(stall[0] < b < stall[1] for _, b in away)]
+        holes += widened(away, BACKOFF_S)
     holes += [_in_vain(view)[life]] if life in _in_vain(view) else []
     holes += _passed_on(view)[life]
     for timeout_s, answers in _timeouts(view):
