@@ -13,6 +13,7 @@ from chronosdb.node.monitoring.readings import read_topics
 from chronosdb.node.partition.delivering.repeat_log import LINES_MAX, PERIOD_S
 from tests.node.groups.running_jobs import GRACE_S, Line, crash, join, publish, standalone, start
 from tests.node.groups.support import freezable
+from tests.support.in_cluster import cluster
 
 pytestmark = pytest.mark.long
 
@@ -239,3 +240,23 @@ async def test_a_release_can_give_its_own_reason(clock):
     async with standalone(clock, "a") as (node, db), join(db) as events:
         (await start(events)).release("worker_lost")
         assert await counted(node) == {"worker_lost": 1}
+
+
+async def test_a_missing_member_is_reported_if_its_group_opens_without_a_majority(clock, lines):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        [first] = (await nodes.topic(partitions=1)).leaders
+        await publish(db, "a")
+        async with join(db, "ordered") as events:
+            await start(events)
+            await nodes[first].kill()
+        await trio.sleep(GRACE_S + 5)
+        [second] = nodes.running[0].view.topics["t"].leaders
+        [follower] = [node for node in nodes.running if node.name != second]
+        await follower.kill()
+        await trio.sleep(5)
+        async with join(db, "ordered"):
+            await trio.sleep(3)
+            assert lines() == []
+            await follower.start()
+            await trio.sleep(5)
+            assert ["did not return" in line for line in lines()] == [True]

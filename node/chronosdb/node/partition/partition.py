@@ -165,6 +165,7 @@ class Partition:
             created_ms=context.created_ms,
             replication=replication,
         )
+        self._repeats = Repeats(identity, self.events, counters, context.repeat_log, may_send)
         #: The partition's consumer groups, with their members and leases.
         self.deliveries = Dispatcher(
             env,
@@ -179,7 +180,7 @@ class Partition:
             record_bytes=max_batch_bytes,
             fork=context.fork,
             grace_rules=context.grace_rules,
-            repeats=Repeats(identity, self.events, counters, context.repeat_log, may_send),
+            repeats=self._repeats,
             may_send=may_send,
         )
         self.withdrawals = Withdrawals(env.clock, state, self._committer, self.deliveries)
@@ -378,7 +379,8 @@ class Partition:
         return self._state.is_stored(offset)
 
     def wake_readers(self) -> None:
-        """Let deliveries and replays look for work again."""
+        """Let deliveries, their reports and replays go on, after a change of the node's lease."""
+        self._repeats.flush()
         self.deliveries.wake()
         for replay in list(self._committer.listeners):
             replay()

@@ -562,7 +562,6 @@ class Dispatcher:
         self._correct_retries(now.wall_ms)
         if self._was_suspended:
             self._was_suspended = False
-            self._host.repeats.flush()
             for resumed in self._active.values():
                 resumed.queue.allow_renewals(now.monotonic_ms, self.grace_rules.grace_ms)
         try:
