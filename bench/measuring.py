@@ -41,6 +41,8 @@ def measure(pieces: Sequence[Piece], section: str, options: Options) -> int:
     pieces = select(pieces, options.cases)
     if options.fill_only and options.data is None:
         raise BenchError("--fill-only needs --data: without it the datasets are deleted at the end")
+    if options.fill_only and not any(case.shape for piece in pieces for case in piece.cases):
+        raise BenchError("--fill-only has nothing to fill for these cases: leave it out")
     # Tables are wider than the 80 columns that rich assumes where there is no terminal.
     console = Console(width=None if sys.stdout.isatty() else 200, highlight=False)
     print_machine(console)

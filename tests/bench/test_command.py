@@ -23,6 +23,12 @@ def test_every_command_has_help(piece: str) -> None:
     assert "Usage" in result.output
 
 
+def test_fill_only_refuses_a_piece_whose_dataset_it_cannot_fill(tmp_path):
+    result = CliRunner().invoke(main, ["year", "--data", str(tmp_path), "--fill-only"])
+    assert result.exit_code == 1
+    assert "nothing to fill" in result.output
+
+
 def test_case_names_are_unique_within_a_piece() -> None:
     for build in PIECES.values():
         names = [case.name for case in build().cases]
