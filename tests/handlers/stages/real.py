@@ -187,7 +187,9 @@ class RealMachine:
         """List the machine's files that hold a job's payload, whether or not they are synced."""
         paths = []
         home = self._aside if self._aside.exists() else self.process.data_dir
-        for parent, _, names in os.walk(home):
+        for parent, folders, names in os.walk(home):
+            # A record can move from the journal to its log during the search, but never back.
+            folders.sort(key=lambda folder: folder != "journal")
             for name in names:
                 with suppress(OSError):  # The node has deleted it meanwhile.
                     if job.token.encode() in searchable(Path(parent, name).read_bytes()):
