@@ -790,6 +790,22 @@ def test_an_outage_justifies_no_reason_for_a_live_workers_job(name):
 
 
 @pytest.mark.parametrize(
+    ("is_real", "step", "at_s", "is_broken"),
+    [
+        (True, "kill", 2, False),
+        (True, "kill", 4, True),
+        (True, "restart", 2, True),
+        (False, "kill", 2, True),
+    ],
+)
+def test_only_a_real_kill_loses_the_line_of_a_recent_nack(is_real, step, at_s, is_broken):
+    program, history = case([(A, 1), (A, 6)], spans=[Span(step, (0,), at_s, 5)])
+    history.calls[0].has_failed = True
+    rules = broken(replace(program, is_real=is_real), history)
+    assert ("repeats_have_reasons" in rules) == is_broken
+
+
+@pytest.mark.parametrize(
     ("has_timed_out", "outages", "is_broken"),
     [(True, [[0, 0, 12]], False), (False, [[0, 0, 12]], True), (True, [], True)],
 )

@@ -26,6 +26,7 @@ def repeats_have_reasons(view):
                 *(name for name in named if name in justified),
                 _request(view, earlier, later),
                 *(f"{name} without an id" for name in unnamed if name in justified),
+                "nacked before a kill" if _may_lose_its_line(view, earlier) else None,
             ]
             if reason := next(filter(None, reasons), None):
                 view.history.judged[REPEATS + reason] += 1
@@ -118,6 +119,13 @@ def _logged(view, earlier, later):
     ]
     named = [one.name for one in lines if _may_name(view, one, earlier.job)]
     return named, [one.name for one in lines if not one.is_complete]
+
+
+def _may_lose_its_line(view, call):
+    """Tell whether a real process was killed while the line for a failed call could still wait."""
+    kills = view.history.periods_of("kill", "stay_away", "replace_machine")
+    is_soon = any(0 <= at_s - call.end_s < _LINE_S for at_s, _ in kills)
+    return view.program.is_real and call.has_failed and is_soon
 
 
 def _may_name(view, line, job):
