@@ -85,7 +85,7 @@ docs: $(READY) ## build the manual into site/, and fail on a broken link
 	for record in docs/measured/*.json; do $(BIN)/python -m bench plot $$record --to build/plots >/dev/null || exit; done
 	$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees --fresh-env . site
 
-bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about 95 minutes)
+bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about two hours)
 	$(INSTALL) 'psycopg[binary]'
 	$(BIN)/python -m bench headline --record
 

@@ -22,7 +22,7 @@ def pieces() -> list[Piece]:
     """Return the pieces, reduced to their published cases."""
     return [
         _only(production.piece(), "ChronosDB", "PostgreSQL"),
-        _only(capacity.piece(), "1 node, local disk, 48"),
+        replace(_only(capacity.piece(), "1 node, local disk, 48"), runs=3),
         machines.piece(),
         _only(replication.piece(), "standalone", "acks quorum"),
         _only(drain.piece(), "scattered, batches, 1,200,000", "scattered, batches, 12,400,000"),
