@@ -49,7 +49,7 @@ README_ROWS: Final = (
         "late p99",
     ),
     _day(
-        "Three nodes, overloaded by 1,000 single events a second: p99 of a publish",
+        "Three nodes, 1,000 single events a second: p99 of a publish",
         "3 nodes, 1,000/s",
         "publish p99",
     ),
