@@ -108,6 +108,8 @@ async def test_a_peer_that_does_not_read_makes_the_sender_wait() -> None:
             await ours.send(LARGE)
             sent.set()
 
+        with anyio.move_on_after(0):  # On asyncio, anyio reads ahead until a `receive` has waited.
+            await theirs.receive()
         tasks.start_soon(send)
         await anyio.sleep(0.05)
         assert not sent.is_set()
