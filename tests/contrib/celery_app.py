@@ -197,6 +197,8 @@ def fatal(task) -> str:
 def _end_as(task, label: str, way: str) -> None:
     """End in some way, after a fifth of a second. A second delivery succeeds."""
     note(label)
+    while way == "raise in the stop" and "Warm shutdown" not in Path("log").read_text():
+        time.sleep(0.02)
     time.sleep(0.2)
     if task.request.retries or task.request.delivery_info["redelivered"]:
         return
@@ -208,7 +210,7 @@ def _end_as(task, label: str, way: str) -> None:
         raise task.retry(exc=ConnectionError("card 4111"), countdown=0)
     if way == "requeue":
         raise Reject("later", requeue=True)
-    if way == "raise":
+    if way in {"raise", "raise in the stop"}:
         raise KeyError("card 4111")
 
 

@@ -92,6 +92,14 @@ class Site:
             assert process.poll() is None
             yield process
 
+    def wait_for_reported_start(self) -> None:
+        """Wait until a prefork worker knows that its child runs a task.
+
+        At a shutdown, Celery forgets a task whose start the child has not reported yet. That child
+        then waits 30 s for its result to be read.
+        """
+        until(lambda: self.app.control.inspect(limit=1, timeout=20).active()["one@test"])
+
     def _runs(self) -> list[list]:
         *lines, _unfinished = (self.directory / "runs").read_text().split("\n")
         return [json.loads(line) for line in lines]

@@ -129,8 +129,10 @@ def test_a_task_that_fails_during_a_clean_stop_is_reported(server, db, tmp_path,
         pytest.skip("on any broker, this Celery ignores the result of a task that ends in a stop")
     site = new_site(server, tmp_path, f"stop-{pool}-{task.split()[1]}")
     with site.app, site.worker(pool, "-c", "1") as worker:
-        sent = [site.send(task, str(n), "raise") for n in range(8)]
+        sent = [site.send(task, str(n), "raise in the stop") for n in range(8)]
         until(site.labels)
+        if pool == "prefork":
+            site.wait_for_reported_start()
         worker.terminate()
         assert worker.wait(30) == 0
     for n, one in enumerate(sent):

@@ -301,9 +301,7 @@ def test_a_late_ack_outlasts_the_timeout_and_a_warm_shutdown(server, db, name, t
         result = site.send("blocked", "long")
         until(lambda: site.times("long"))
         if pool == "prefork":
-            # At a shutdown, Celery forgets a task whose start the child has not reported yet. That
-            # child then waits 30 s for its result to be read.
-            until(lambda: site.app.control.inspect(limit=1, timeout=20).active()["one@test"])
+            site.wait_for_reported_start()
         worker.terminate()
         time.sleep(1)
         assert db.story(f"{name}.celery", result.id).of("celery").state == "running"
