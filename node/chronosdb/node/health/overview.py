@@ -32,6 +32,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.node.runtime.errors import no_topic
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 from chronosdb.raft import NodeState as State
@@ -218,11 +219,21 @@ class Overview:
     async def _serve(self, _peer: str, request: f.ReadNode) -> f.NodeReading:
         return await self._read(request.topic)
 
+    async def _run_checks(self) -> list[m.Problem]:
+        """Run the checks together, because each wait takes a pass of a loop that may be busy."""
+        found: list[list[m.Problem]] = [[] for _ in self._checks]
+
+        async def run(index: int) -> None:
+            found[index] += await self._checks[index]()
+
+        await run_each(range(len(found)), run, limit=len(found))
+        return [problem for own in found for problem in own]
+
     async def _read(self, topic: str | None) -> f.NodeReading:
         readings = self._readings
         info = self._metadata.view.topics.get(topic) if topic is not None else None
         lags = [] if info is None else list(readings.lags(info))
-        problems = bounded([problem for check in self._checks for problem in await check()])
+        problems = bounded(await self._run_checks())
         return f.NodeReading(
             self._version,
             list(readings.heard()),
