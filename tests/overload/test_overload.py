@@ -8,7 +8,7 @@ from chronosdb.node.runtime.scheduling.admission import Gate
 from chronosdb.wire import messages as m
 from tests.overload.kinds import FOLLOWING, NEW_WORK, URGENT
 from tests.overload.programs import Source, program_of
-from tests.overload.real import run_real
+from tests.overload.real import measured_costs_s, run_real
 from tests.overload.rules import judge
 
 #: A web site that floods the node through the same proxy as a quiet tenant.
@@ -37,11 +37,21 @@ def test_workers_send_every_request_that_passes():
     assert set(FOLLOWING) <= requests_that("follows")
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("kind", NEW_WORK)
+def test_a_request_declares_about_the_effort_that_it_takes(kind):
+    costs_s = measured_costs_s()
+    assert 0.5 < costs_s[kind] / costs_s["Publish"] / getattr(m, kind).effort < 2
+
+
 @pytest.mark.parametrize(
     "seed",
     [
         pytest.param(12, marks=pytest.mark.long),
-        *(pytest.param(seed, marks=pytest.mark.soak) for seed in (2, 3, 5, 9, 15, 24, 27)),
+        *(
+            pytest.param(seed, marks=pytest.mark.soak)
+            for seed in (2, 3, 5, 9, 15, 19, 24, 27, 28, 32)
+        ),
     ],
 )
 def test_an_overloaded_node_keeps_the_rules(seed):

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.broker.router import CLIENT, Router
@@ -27,7 +28,9 @@ from chronosdb.node.runtime.scheduling.admission import (
 from chronosdb.node.runtime.scheduling.forwarding_hold import ForwardingHold
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ConnectionLost, Overloaded, Timeout
+from chronosdb.wire.frames import frame
 from chronosdb.wire.limits import PROTOCOL_VERSION
+from tests.overload.kinds import NEW_WORK, batch_of
 from tests.process.http_protocol import cases
 from tests.process.http_protocol.conversation import Conversation
 from tests.support.busy import fill, make_busy, shed
@@ -162,6 +165,19 @@ async def test_a_queued_http_publish_is_served_although_later_ones_are_refused(c
         shed(node.node.admission.gate("http"), waiting=40)
         [reply] = await Conversation(stream).replies()
         assert reply.status == 200
+
+
+async def test_a_request_behind_a_queued_http_publish_does_not_end_its_wait(clock):
+    async with topic_broker(clock) as (node, client), connected(node.node.http) as stream:
+        make_busy(node.node.admission, 3)
+        for name in ("first", "second"):
+            await stream.send_all(request("events", payload="", message_id=name))
+            await trio.sleep(1)
+        assert not (await client.get("first")).state
+        conversation = Conversation(stream)
+        for _ in range(2):
+            [reply] = await conversation.replies()
+            assert reply.status == 200
 
 
 async def test_the_wait_at_the_gate_is_not_idle_time(clock):
@@ -371,6 +387,44 @@ async def test_slow_requests_hold_up_no_renewal(clock):
                 await client.extend(job, 10_000)
         for number in range(40):
             await client.reply(9000 + number)
+
+
+async def test_a_publish_that_outlasts_the_timeout_behind_slow_requests_is_not_stored(clock):
+    async with topic_broker(clock) as (node, client):
+        with node.threads.held("_write"):
+            for number in range(100):
+                await client.post(
+                    replace(NEW_WORK["Transact"]("t", f"e{number}"), request=9000 + number)
+                )
+            late = await client.publish_later(event("late"))
+            await trio.sleep(11)
+        with pytest.raises(Overloaded):
+            await client.reply(late)
+        assert not (await client.get("late")).state
+
+
+async def test_a_run_of_refusals_spares_other_topics_and_requests(clock):
+    async with topic_broker(clock) as (node, client):
+        await client.create_topic("u")
+        make_busy(node.node.admission, 1)
+        await client.publish_later(event("first"))
+        await wait_all_tasks_blocked()
+        shed(gate := node.node.admission.gate("native"), waiting=20)
+        batch = batch_of("e")
+        refused = [m.Publish(number, "t", 0, batch) for number in range(9000, 9009)]
+        spared = [
+            m.Ping(9010),
+            m.Publish(9011, "u", 0, batch),
+            m.PublishInOrder(9012, "t", 0, batch),
+        ]
+        messages = [one for n in range(3) for one in (*refused[3 * n : 3 * n + 3], spared[n])]
+        await client.stream.send_all(b"".join(frame(m.encode(one)) for one in messages))
+        for one in refused:
+            with pytest.raises(Overloaded):
+                await client.reply(one.request)
+        assert gate.refused == len(refused)
+        for one in spared:
+            await client.reply(one.request)
 
 
 async def test_credit_does_not_pass_the_subscribe_that_it_follows(clock):

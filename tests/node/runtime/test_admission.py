@@ -1,5 +1,6 @@
 """A gate serves a burst whole, and keeps a node useful under lasting overload (I42)."""
 
+import gc
 from random import Random
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 
 from chronosdb.node.health.overload import describe_overload
 from chronosdb.node.runtime.clocks.timeouts import Timeouts
+from chronosdb.node.runtime.resources import gc_tuning
 from chronosdb.node.runtime.scheduling.admission import (
     ALLOWANCE,
     HANDSHAKE_COST,
@@ -123,6 +125,32 @@ async def test_a_gate_forgets_the_callers_that_have_shed(gate):
     await trio.sleep(10)
     assert served(calls) == len(calls)
     assert not gate._lanes
+
+
+async def test_a_caller_that_gives_up_behind_the_gate_then_waits_only_half_as_long(admission, gate):
+    first = Call(gate, 0, 4)
+    await trio.sleep(2)
+    make_busy(admission, STEP_S)
+    second = Call(gate, 0, 4)
+    other = Call(gate, "other", 4)
+    await trio.sleep(1)
+    assert gate.still_admits(0, first)
+    await trio.sleep(1.5)
+    assert not gate.still_admits(0, first)
+    assert not gate.still_admits(0, second)
+    assert gate.still_admits("other", other)
+
+
+async def test_garbage_is_collected_less_often_only_during_a_backlog(gate, request):
+    request.addfinalizer(gc_tuning.collect_rarely)
+    usual_s = gc_tuning.collect_young()
+    usual = gc.get_threshold()
+    await offer(gate, 5, 1)
+    assert gc_tuning.collect_young() > usual_s
+    assert gc.get_threshold() > usual
+    await trio.sleep(10)
+    assert gc_tuning.collect_young() == usual_s
+    assert gc.get_threshold() == usual
 
 
 async def test_impatient_requests_get_no_patient_ones_of_their_lane_refused(admission):

@@ -160,7 +160,7 @@ class Connection:
             self.input.end()
 
     def _pace(self, data: bytes | bytearray | memoryview) -> bool:
-        """Admit, queue or refuse a request as it arrives, and return whether it was refused."""
+        """Admit, queue or refuse a request as it arrives, and return whether the task can sleep on."""
         pacing = self.port.pacing
         assert pacing is not None
         self.is_admitted = pacing.has_room()
@@ -172,15 +172,16 @@ class Connection:
             self._refuse(pacing.refusal(publish))
         elif decision is Decision.WAIT:
             source = self.input
-            waiter = Waiter(publish.cost, lambda: source.has_ended)
+            source.data += data
+            self.port.idle.stop(self._time_out)
+            waiter = Waiter(publish.cost, lambda: source.has_ended, wake=source.changed)
             pacing.queue(publish, self.remote, waiter)
             self._queued = pacing, publish, waiter
-        return decision is Decision.REFUSE
+        return not self.is_admitted
 
     async def _wait_for_turn(self, pacing: Pacing, publish: Demand, waiter: Waiter) -> None:
         """Return once the queued publish is admitted. It is dropped only if its client has left."""
         self._queued = None
-        self.port.idle.stop(self._time_out)
         self.is_admitted = await waiter.wait()
         if not self.is_admitted:
             pacing.count_abandoned(publish)

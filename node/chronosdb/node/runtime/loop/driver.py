@@ -119,8 +119,7 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
             raise
         now_s = time.monotonic()
         if (busy_s := now_s - self.idle_s) >= self._collect_s:
-            self._collect_s = busy_s + gc_tuning.YOUNG_EVERY_S
-            gc_tuning.collect_young()
+            self._collect_s = busy_s + gc_tuning.collect_young()
         for signal, due_s in self.sleepers.items():
             if due_s <= now_s:
                 signal.set()

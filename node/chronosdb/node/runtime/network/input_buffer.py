@@ -16,11 +16,12 @@ _PAUSE_BYTES: Final = 64 * 1024
 class InputBuffer:
     """Collects a stream's input without a task, and so notices a disconnect at any time."""
 
-    __slots__ = ("_changed", "_is_reading", "_stream", "data", "has_ended", "intercept", "on_end")
+    __slots__ = ("_is_reading", "_stream", "changed", "data", "has_ended", "intercept", "on_end")
 
     def __init__(self, stream: Stream) -> None:
         self._stream = stream
-        self._changed = Signal()
+        #: Wakes the task in `fill`.
+        self.changed = Signal()
         self._is_reading = False
         #: The owner deletes what it has handled.
         self.data = bytearray()
@@ -35,8 +36,8 @@ class InputBuffer:
         size = len(self.data)
         self._read()
         while len(self.data) == size and not self.has_ended:
-            self._changed.raised = False
-            await self._changed.wait()
+            self.changed.raised = False
+            await self.changed.wait()
         return len(self.data) > size
 
     def take(self, size: int) -> bytes:
@@ -53,7 +54,7 @@ class InputBuffer:
     def end(self) -> None:
         """Take no more input."""
         self.has_ended = True
-        self._changed.set()
+        self.changed.set()
         if self.on_end is not None:
             self.on_end()
 
@@ -69,6 +70,6 @@ class InputBuffer:
         if self.intercept is not None and not self.data and self.intercept(data):
             return True
         self.data += data
-        self._changed.set()
+        self.changed.set()
         self._is_reading = len(self.data) < _PAUSE_BYTES
         return self._is_reading

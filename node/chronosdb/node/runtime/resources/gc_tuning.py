@@ -21,11 +21,14 @@ T = TypeVar("T")
 #: each generation per collection of the next. Cached records survive the young collections, so the
 #: first two numbers set the usual pause, which is a few milliseconds.
 _THRESHOLDS: Final = (1000, 2, 1500)
-#: The event loop's busy time between calls of `collect_young`.
-YOUNG_EVERY_S: Final = 0.1
+#: The event loop's busy time between calls of `collect_young`, without and with a backlog.
+_YOUNG_EVERY_S: Final = 0.1
+_BACKLOG_YOUNG_EVERY_S: Final = 0.4
 #: The thresholds while `collect_young` is in use. Its calls count towards a full collection, so the
 #: last threshold is higher, to keep those as rare: one per 1,000 busy seconds.
 _THRESHOLDS_WITH_CALLS: Final = (*_THRESHOLDS[:2], 10_000)
+#: The thresholds while work waits at a gate. The first exceeds the objects of a round of requests.
+_THRESHOLDS_WITH_BACKLOG: Final = (20_000, *_THRESHOLDS_WITH_CALLS[1:])
 #: The parameter number in glibc's malloc.h.
 _M_ARENA_MAX: Final = -8
 
@@ -35,8 +38,8 @@ def collect_rarely() -> None:
     gc.set_threshold(*_THRESHOLDS)
 
 
-def collect_young() -> None:
-    """Collect the two young generations. Do nothing unless `collect_rarely` was called.
+def collect_young() -> float:
+    """Collect the two young generations after `collect_rarely`, and return when to do so again.
 
     Python starts a collection when allocations minus deallocations reach a threshold. A steady load
     frees as many objects as it creates, so the young generation grows without triggering one. With
@@ -44,7 +47,20 @@ def collect_young() -> None:
     """
     if gc.get_threshold()[0] == _THRESHOLDS[0]:
         gc.set_threshold(*_THRESHOLDS_WITH_CALLS)
+    if gc.get_threshold()[1:] == _THRESHOLDS_WITH_CALLS[1:]:
         gc.collect(1)
+    is_backlogged = gc.get_threshold() == _THRESHOLDS_WITH_BACKLOG
+    return _BACKLOG_YOUNG_EVERY_S if is_backlogged else _YOUNG_EVERY_S
+
+
+def set_backlogged(*, is_backlogged: bool) -> None:
+    """Collect the young generations less often during a backlog, if `collect_young` is in use.
+
+    A backlog begins many requests at once. Their objects would trigger several collections in each
+    round, and survive them, although all are freed at the round's end.
+    """
+    if gc.get_threshold()[1:] == _THRESHOLDS_WITH_CALLS[1:]:
+        gc.set_threshold(*(_THRESHOLDS_WITH_BACKLOG if is_backlogged else _THRESHOLDS_WITH_CALLS))
 
 
 def share_one_arena() -> None:

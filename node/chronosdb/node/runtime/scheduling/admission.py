@@ -29,6 +29,7 @@ from typing_extensions import override
 
 from chronosdb.node.runtime.concurrency.signal import Signal
 from chronosdb.node.runtime.network.streams import Stream
+from chronosdb.node.runtime.resources import gc_tuning
 
 ALLOWANCE: Final = 384
 #: A request costs one more unit for so many bytes.
@@ -95,9 +96,17 @@ class Waiter(Ticket):
 
     __slots__ = ("_has_left", "wake")
 
-    def __init__(self, cost: int, has_left: Callable[[], bool], *, may_refuse: bool = True) -> None:
+    def __init__(
+        self,
+        cost: int,
+        has_left: Callable[[], bool],
+        *,
+        may_refuse: bool = True,
+        wake: Signal | None = None,
+    ) -> None:
+        """`wake` is a signal that the task already waits for, and that others may set too."""
         super().__init__(cost, may_refuse=may_refuse)
-        self.wake = Signal()
+        self.wake = wake or Signal()
         self._has_left = has_left
 
     @override
@@ -110,8 +119,9 @@ class Waiter(Ticket):
 
     async def wait(self) -> bool:
         """Wait for the gate's decision, and return whether the work may begin."""
-        await self.wake.wait()
-        return bool(self.is_admitted)
+        while self.is_admitted is None:
+            await self.wake.wait()
+        return self.is_admitted
 
 
 @final
@@ -125,6 +135,8 @@ class Admission:
         #: Invariant: no gate is in `turns` while this is positive.
         self._left = ALLOWANCE
         self._is_renewing = False
+        #: Reads trio's clock. Once there is work, it does so directly, which costs less.
+        self.now_s: Callable[[], float] = trio.current_time
         #: The gates with tickets, the next in turn first.
         self.turns = deque[Gate]()
         #: The cost of the work that had to wait or was refused lately, by caller and topic.
@@ -148,6 +160,7 @@ class Admission:
         self._left -= cost
         if self._left < ALLOWANCE // 2 and not self._is_renewing:
             self._is_renewing = True
+            self.now_s = trio.lowlevel.current_clock().current_time
             trio.lowlevel.spawn_system_task(self._renew)
         return True
 
@@ -167,12 +180,14 @@ class Admission:
     async def _renew(self) -> None:
         while self._left < ALLOWANCE // 2:
             self._renewed_s = trio.current_time()
+            gc_tuning.set_backlogged(is_backlogged=bool(self.turns))
             await self._let_other_work_finish()
             now_s = trio.current_time()
             self._left = ALLOWANCE
             while self.turns and self._left > 0:
                 self._left -= self.turns.popleft().decide_next(now_s)
         self._is_renewing = False
+        gc_tuning.set_backlogged(is_backlogged=False)
 
     async def _let_other_work_finish(self) -> None:
         # The tasks of the present pass are not counted as runnable, so one look is not enough.
@@ -258,13 +273,13 @@ class Gate:
 
     def sheds(self, caller: Hashable) -> bool:
         """Tell whether a caller may keep only a short queue."""
-        return caller in self._lanes and self._lanes[caller].is_shedding(trio.current_time())
+        return caller in self._lanes and self._lanes[caller].is_shedding(self._admission.now_s())
 
     def refuses(self, caller: Hashable, cost: int) -> bool:
         """Decide whether to refuse new work for which `take` has just returned False."""
         lane = self._lanes.get(caller)
         most = self._kind.queued_max
-        now_s = trio.current_time()
+        now_s = self._admission.now_s()
         if lane and lane.is_shedding(now_s) and len(lane.tickets) >= self._room():
             if now_s - lane.tickets[0].since_s < _CALM_S:  # An older one shows that it can wait.
                 lane.shed_s = now_s
@@ -279,10 +294,8 @@ class Gate:
 
     def add(self, caller: Hashable, ticket: Ticket) -> None:
         """Queue work for which `take` has just returned False."""
-        ticket.since_s = now_s = trio.current_time()
-        if (lane := self._lanes.get(caller)) is None:
-            self._forget_calm_lanes(now_s)
-            lane = self._lanes[caller] = _Lane(caller)
+        ticket.since_s = now_s = self._admission.now_s()
+        lane = self._lanes.get(caller) or self._open_lane(caller, now_s)
         if not lane.tickets:
             self._resting.pop(lane, None)
             self._new[lane] = None
@@ -292,6 +305,28 @@ class Gate:
         self.waiting += 1
         if self.waiting == 1 and not self._is_paused:
             self._admission.give_turns(self)
+
+    def still_admits(self, caller: Hashable, ticket: Ticket) -> bool:
+        """Decide again on an admitted ticket, which may have waited on behind its connection's work.
+
+        A lane that sheds keeps that second queue within half of its caller's patience.
+        """
+        now_s = self._admission.now_s()
+        waited_s = now_s - ticket.since_s
+        if not ticket.has_given_up(2 * waited_s):
+            return True
+        if ticket.has_given_up(waited_s):
+            self.abandoned += 1
+        elif self.sheds(caller):
+            self.refused += 1
+        else:
+            return True
+        lane = self._lanes.get(caller) or self._open_lane(caller, now_s)
+        lane.shed_s = self.overloaded_s = now_s
+        if not lane.tickets:
+            self._resting.pop(lane, None)
+            self._resting[lane] = None
+        return False
 
     def abandon(self, caller: Hashable) -> None:
         """Forget the tickets of a caller that has gone."""
@@ -421,7 +456,10 @@ class Gate:
         else:
             del self._lanes[lane.caller]
 
-    def _forget_calm_lanes(self, now_s: float) -> None:
+    def _open_lane(self, caller: Hashable, now_s: float) -> _Lane:
+        """Make a lane, and forget the empty ones that no longer shed."""
         while self._resting and not (lane := next(iter(self._resting))).is_shedding(now_s):
             del self._resting[lane]
             del self._lanes[lane.caller]
+        lane = self._lanes[caller] = _Lane(caller)
+        return lane
