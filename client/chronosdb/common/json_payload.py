@@ -1,4 +1,4 @@
-"""JSON payloads: the `json=` argument of publishing methods, and `event.json()`."""
+"""JSON payloads: the `json=` argument of publishing methods, `event.json()`, and results."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import msgspec
 from chronosdb.common.pydantic_values import dump_pydantic, is_pydantic_type
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
+from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
 from chronosdb.wire.text import quoted
 
 #: The default of `json=`. None cannot be the default, because it is the JSON value null.
@@ -39,6 +40,7 @@ _encode: Final = stdlib_json.JSONEncoder(
     separators=(",", ":"),
     default=partial(msgspec.to_builtins, order="deterministic", enc_hook=_dump_other),
 ).encode
+_skip_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def payload_of(payload: Data | None, json: object) -> bytes:
@@ -50,17 +52,57 @@ def payload_of(payload: Data | None, json: object) -> bytes:
     """
     if (payload is None) == (json is NO_JSON):
         raise TypeError("give either a payload or json=")
-    if payload is None:
+    return check_payload(_json_text("json=", json) if payload is None else payload)
+
+
+def result_json(value: object) -> str:
+    """Encode a job's result; "" for None. Raise InvalidArgument if that fails, or is too large."""
+    return "" if value is None else _bounded("the result", value, MAX_RESULT_BYTES)
+
+
+def progress_json(value: object) -> str:
+    """Encode a job's progress. Raise InvalidArgument if that fails, or is too large."""
+    return _bounded("progress", value, MAX_PROGRESS_BYTES)
+
+
+def _bounded(what: str, value: object, most_bytes: int) -> str:
+    text = _json_text(what, value)
+    _check_size(what, text, most_bytes)
+    return text
+
+
+def check_json_text(what: str, text: str, most_bytes: int) -> None:
+    """Raise InvalidArgument unless a text is empty, or JSON of at most `most_bytes`."""
+    if text:
+        _check_size(what, text, most_bytes)
         try:
-            payload = _encode(json)
-        except UnicodeDecodeError as error:
-            raise InvalidArgument(
-                f"json= cannot be encoded: a pydantic model has bytes that are not UTF-8 ({error});"
-                " set ser_json_bytes and val_json_bytes to 'base64' in its config"
-            ) from None
-        except (TypeError, ValueError, RecursionError) as error:
-            raise InvalidArgument(f"json= cannot be encoded: {error}") from None
-    return check_payload(payload)
+            _skip_json(text)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise InvalidArgument(f"{what} must be JSON: {error}") from None
+
+
+def _check_size(what: str, text: str, most_bytes: int) -> None:
+    try:
+        nbytes = len(text) if text.isascii() else len(text.encode())
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"{what} cannot be encoded: {error}") from None
+    if nbytes > most_bytes:
+        raise InvalidArgument(
+            f"{what} takes {nbytes} bytes as JSON, and the limit is {most_bytes}: store the data"
+            " elsewhere, and pass a reference to it"
+        )
+
+
+def _json_text(what: str, value: object) -> str:
+    try:
+        return _encode(value)
+    except UnicodeDecodeError as error:
+        raise InvalidArgument(
+            f"{what} cannot be encoded: a pydantic model has bytes that are not UTF-8 ({error});"
+            " set ser_json_bytes and val_json_bytes to 'base64' in its config"
+        ) from None
+    except (TypeError, ValueError, RecursionError) as error:
+        raise InvalidArgument(f"{what} cannot be encoded: {error}") from None
 
 
 def decode_json(payload: bytes, message_id: str) -> Any:

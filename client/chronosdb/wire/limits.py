@@ -49,6 +49,9 @@ MAX_PAUSE_REASON_CHARS: Final = 256
 #: A failure's traceback; and its exception type, its place, or a member's host name.
 MAX_TRACEBACK_CHARS: Final = 8192
 MAX_LABEL_CHARS: Final = 256
+#: A job's result and its progress, as JSON in UTF-8.
+MAX_RESULT_BYTES: Final = 1024 * 1024
+MAX_PROGRESS_BYTES: Final = 4096
 #: A longer header `task` is not a job's name.
 MAX_TASK_CHARS: Final = 512
 MAX_EXTEND_MS: Final = 12 * 60 * 60 * 1000

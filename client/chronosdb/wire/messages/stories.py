@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Final, Literal, TypeAlias
+import json
+from typing import Annotated, Any, ClassVar, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
-from chronosdb.wire.choices import AttemptEnding, JobEnding, OutcomeState
+from chronosdb.wire.choices import AttemptEnding, JobEnding, JobStatus, OutcomeState
 from chronosdb.wire.errors import Conflict
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
@@ -14,14 +16,17 @@ from chronosdb.wire.messages.base import (
     ChosenOf,
     Count,
     Key,
+    Message,
     Millis,
     Name,
     PartitionRequest,
+    RequestId,
 )
 from chronosdb.wire.messages.consuming import Label
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.events import MAX_BATCH_IDS, GetReply
 from chronosdb.wire.messages.pending import CancelId, Changed, PageRows
+from chronosdb.wire.statuses import has_ended
 
 #: The events in one `GroupEventsPage`, each of which may have a traceback.
 MAX_GROUP_EVENTS: Final = 100
@@ -64,8 +69,8 @@ class Attempt(Struct, frozen=True, array_like=True):
     """An attempt that has ended, in a group with the setting `history`.
 
     Attributes:
-        ended_as: "succeeded", "failed" or "retried"; "started" if it was acked before it ran, and
-            has reported no end; or else the reason for a repeat, such as "nacked" or "worker_lost".
+        ended_as: What its worker has reported, such as "succeeded"; "started" if it was acked before
+            it ran, and has reported no end; or else the reason for a repeat, such as "worker_lost".
         started_ts: When it began, in epoch ms; None if that is not known.
         is_exact: Whether the worker has measured the times. Otherwise they are those of its lease.
     """
@@ -99,9 +104,15 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         stop_ts: When a stop of its running attempt was requested. The state is "running" until
             the handler has ended, and then "stopped", or "acked" if the handler finished first.
         stopped_by: The user who requested that stop.
-        ended_as: "failed" if it is dead or its worker has reported that; "retried" if the worker
-            has sent a new event in its place; "succeeded" after any other ack; otherwise None.
+        ended_as: A coarser form of `status`: "succeeded", "failed", "retried" or None.
         attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
+        status: What is known of the job, whereas `state` describes its delivery: "waiting",
+            "running", "retrying", "succeeded", "failed", "lost", "retried", "ignored", "cancelled",
+            "terminated", "expired", "skipped" or "unknown". None from a node before 0.12.0.
+        result_json: A succeeded job's result as JSON text, or None; see `result`.
+        result_bytes: The size of that result, or 0. If the results of all groups do not fit into
+            one story, some have only this size: ask for the story in their `group`.
+        progress_json: A running job's latest progress as JSON text, or None; see `progress`.
     """
 
     group: str
@@ -120,6 +131,29 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     stopped_by: str | None = None
     ended_as: JobEnding | None = None
     attempts: list[Attempt] = field(default_factory=list)
+    status: JobStatus | None = None
+    result_json: str | None = None
+    result_bytes: int = 0
+    progress_json: str | None = None
+
+    @property
+    def result(self) -> Any:
+        """The job's result, decoded from JSON; None if it has none.
+
+        Raises:
+            Conflict: the result was left out of this story; see `result_bytes`.
+        """
+        if self.result_json is None and self.result_bytes:
+            raise Conflict(
+                f"this story has no room for the result in group {self.group!r}: ask for it with"
+                f" story(..., group={self.group!r})"
+            )
+        return None if self.result_json is None else json.loads(self.result_json)
+
+    @property
+    def progress(self) -> Any:
+        """The job's latest progress, decoded from JSON; None unless it runs and has reported some."""
+        return None if self.progress_json is None else json.loads(self.progress_json)
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):
@@ -134,6 +168,15 @@ class StoryReply(Answer, frozen=True, array_like=True, tag=331):
     withdrawn: bool = False
     groups: list[GroupOutcome] = field(default_factory=list)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the event is gone or cancelled, or its job has ended in each of `groups`."""
+        if self.withdrawn or self.event.state in {"", "cancelled"}:
+            return True
+        if self.event.state == "fired" and self.position is None:
+            return True  # Retention has deleted its place in the order of delivery.
+        return bool(self.groups) and all(has_ended(one.status) for one in self.groups)
+
 
 class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=330):
     """Request an event by message id, with its outcome in each group."""
@@ -146,12 +189,33 @@ class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=3
     partitions: ChosenOf = 0
     #: Names one of the id's events. Nodes before 0.11.0 ignore this, and answer for the newest.
     offset: Count | None = None
+    #: The only group to describe. Nodes before 0.12.0 ignore this.
+    group: Name | None = None
 
     def check(self, reply: StoryReply) -> StoryReply:
         """Return the response, or raise Conflict if an older node has told another event's story."""
         if reply.event.state and self.offset not in {None, reply.event.offset}:
             raise Conflict("the partition's leader tells only the newest event's story: upgrade it")
-        return reply
+        if self.group is None:
+            return reply
+        return replace(reply, groups=[one for one in reply.groups if one.group == self.group])
+
+
+class AwaitEnd(GetStory, frozen=True, array_like=True, tag=854):
+    """Request an event's story as soon as that `has_ended`, however long that takes."""
+
+    level = 9
+    feature = "waiting for a job's end"
+
+
+class StopWaiting(Message, frozen=True, array_like=True, tag=855):
+    """Have the `AwaitEnd` with the request number `wait` fail with Timeout. There is no response."""
+
+    when_busy = "follows"
+    sender = "client"
+    level = 9
+
+    wait: RequestId
 
 
 class GroupEventsPage(Answer, frozen=True, array_like=True, tag=333):
@@ -179,6 +243,22 @@ class ListGroupEvents(PartitionRequest[GroupEventsPage], frozen=True, array_like
 
     group: Name
     state: Annotated[str, Meta(pattern=r"^(running|retrying)\Z")] | None
+    position: Count
+    limit: Annotated[int, Meta(ge=1, le=MAX_GROUP_EVENTS)]
+
+
+class ListJobs(PartitionRequest[GroupEventsPage], frozen=True, array_like=True, tag=853):
+    """Request a group's jobs that have one of some statuses, from `position` on."""
+
+    when_busy = "follows"
+    level = 9
+    feature = "listing jobs by status"
+
+    group: Name
+    statuses: Annotated[
+        list[Annotated[str, Meta(pattern=r"^(running|retrying|failed|lost)\Z")]],
+        Meta(min_length=1, max_length=4),
+    ]
     position: Count
     limit: Annotated[int, Meta(ge=1, le=MAX_GROUP_EVENTS)]
 

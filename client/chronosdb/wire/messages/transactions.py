@@ -11,8 +11,17 @@ from chronosdb.wire.limits import (
     MAX_TRANSACTION_EFFECTS,
     MAX_TRANSACTION_TOPICS,
 )
-from chronosdb.wire.messages.base import Answer, Millis, Name, PartitionId, Request, SubscriptionId
+from chronosdb.wire.messages.base import (
+    Answer,
+    Count,
+    Millis,
+    Name,
+    PartitionId,
+    Request,
+    SubscriptionId,
+)
 from chronosdb.wire.messages.events import RequestToken
+from chronosdb.wire.messages.reports import ResultJson
 
 
 class TopicEffects(Struct, frozen=True, array_like=True):
@@ -71,6 +80,12 @@ class Commit(Request[Committed], frozen=True, array_like=True, tag=141):
     leases: memoryview
     token: RequestToken
     effects: AllEffects
+    #: Whether the jobs are about to start, and will report their ends. Clients before 0.12.0 omit it.
+    is_early: bool | None = None
+    #: The results of some of the jobs, by position. This needs feature level 9.
+    results: Annotated[dict[Count, ResultJson], Meta(max_length=MAX_TRANSACTION_TOPICS)] = field(
+        default_factory=dict
+    )
 
 
 class Transact(Request[Committed], frozen=True, array_like=True, tag=142):

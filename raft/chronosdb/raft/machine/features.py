@@ -37,6 +37,8 @@ class FeatureLevel(IntEnum):
     V7 = 7
     #: Version 0.11.0.
     V8 = 8
+    #: Version 0.12.0.
+    V9 = 9
 
 
 #: The highest level that this version supports.
