@@ -19,7 +19,10 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.fired.erasure import Eraser
+from chronosdb.node.fired.reports import Reports
+from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.fired.stories import Stories
+from chronosdb.node.fired.waiting import Waits
 from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
@@ -69,6 +72,9 @@ class Backend:
     key_places: KeyPlaces
     letters: DeadLetters
     stories: Stories
+    reports: Reports
+    running: RunningJobs
+    waits: Waits
     withdrawer: Withdrawer
     restorer: Restorer
     eraser: Eraser

@@ -7,6 +7,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias, TypeVar
 
+import trio
+
 from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka.placing import KnownCounts
@@ -67,6 +69,8 @@ class BaseSession:
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
+        #: The scope of each open `AwaitEnd`, by its request number.
+        self._waits: dict[int, trio.CancelScope] = {}
         self._known_counts: KnownCounts = {}
         self._tally = Tally(backend.consumers.tally)
         self._replays = (

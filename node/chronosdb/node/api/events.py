@@ -11,7 +11,8 @@ import numpy as np
 from msgspec import Struct
 
 from chronosdb.node.broker.router import Router, await_callback_in_time
-from chronosdb.node.partition.partition import Found, Partition
+from chronosdb.node.fired.stories import NO_EVENT, encode_event
+from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
@@ -21,7 +22,6 @@ from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.events import STATES, states_of
 from chronosdb.wire.single import single_event
 
-NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 _GET_MANY_BYTES: Final = 1024 * 1024
 #: The ids that one step of heavy work looks up.
 _STEP_IDS: Final = 512
@@ -103,14 +103,3 @@ def report_placement(
 ) -> None:
     """Pass the outcome of a publish on, as a response or an error."""
     done(result if isinstance(result, ChronosError) else encode_placement(result))
-
-
-def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:
-    """Build the response to an event lookup: the event, its state and its current due time."""
-    batch = event.stored.batch.select([event.start])
-    if found.moved_ms is not None:
-        batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
-    published_ms = partition.times.to_clock(event.stored.published_at(event.start))
-    return m.GetReply(
-        NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob, found.is_old
-    )

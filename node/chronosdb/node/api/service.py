@@ -45,6 +45,7 @@ from chronosdb.node.api.operations.stateless import StatelessOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
+from chronosdb.node.api.operations.waiting import WaitOperations
 from chronosdb.node.api.operations.webhooks import WebhookOperations
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.replay import page
@@ -58,6 +59,7 @@ class Session(
     ErasureOperations,
     SubscriptionOperations,
     TransactionOperations,
+    WaitOperations,
     ReplayOperations,
     StatelessOperations,
     PositionOperations,
@@ -92,12 +94,14 @@ class Service:
         page.serve(backend.broker)
 
     async def run(self) -> None:
-        """Apply revocations to sessions and schedules, and look after pullers, until cancelled."""
+        """Apply revocations to sessions and schedules, and look after pullers and jobs, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._authenticator is not None:
                 nursery.start_soon(self._authenticator.run)
                 nursery.start_soon(self._backend.schedule_owners.run)
             nursery.start_soon(self._backend.lease_watcher.run)
+            nursery.start_soon(self._backend.running.run)
+            nursery.start_soon(self._backend.waits.run)
             await self._backend.pull_server.run()
 
     @property

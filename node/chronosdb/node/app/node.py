@@ -47,8 +47,11 @@ from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
 from chronosdb.node.fired.dead_letters import DeadLetters
 from chronosdb.node.fired.erasure import Eraser
+from chronosdb.node.fired.reports import Reports
+from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.fired.superseding import Superseder
+from chronosdb.node.fired.waiting import Waits
 from chronosdb.node.fired.withdrawing import Withdrawer
 from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.http.counts import RequestCounts
@@ -558,7 +561,8 @@ class Node:
         locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
         placer = Placer(broker, fanout, env.clock.now_ms)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
-        stories = Stories(broker, consumers, env.clock)
+        running = RunningJobs(consumers)
+        stories = Stories(broker, consumers, running, env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
         return Backend(
             clock=env.clock,
@@ -575,6 +579,9 @@ class Node:
             key_places=KeyPlaces(broker, fanout),
             letters=DeadLetters(broker, consumers, metadata),
             stories=stories,
+            reports=Reports(broker, consumers, running),
+            running=running,
+            waits=Waits(broker, metadata, fanout, stories, env),
             withdrawer=withdrawer,
             restorer=Restorer(broker, metadata, locator),
             eraser=Eraser(broker, fanout, withdrawer),
@@ -654,6 +661,7 @@ def _install_hooks(
         settings.add(partition)
         enforcer.led(partition)
         loans.led(partition)
+        backend.running.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:

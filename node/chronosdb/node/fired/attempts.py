@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import attempts
-from chronosdb.node.partition.stored.attempts import ENDINGS, FIRST_REASON, NO_DURATION, Row
+from chronosdb.node.partition.stored.attempts import ENDINGS, NO_DURATION, REASONS, Row
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT, Mark
 from chronosdb.wal import OutOfRange
 from chronosdb.wire.messages import Attempt, WorkerInfo
@@ -51,7 +51,7 @@ def _merge(rows: _Rows, worker: WorkerInfo | None, row: Row) -> None:
     if key in rows:
         earlier = rows[key][1]
         of_worker, of_node = (earlier, row) if earlier.is_exact > row.is_exact else (row, earlier)
-        is_repeat = not of_node.is_exact and of_node.ending >= FIRST_REASON
+        is_repeat = not of_node.is_exact and of_node.ending in REASONS
         row = of_worker._replace(ending=of_node.ending) if is_repeat else of_worker
     rows[key] = worker, row
 

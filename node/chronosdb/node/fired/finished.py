@@ -5,74 +5,75 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from itertools import groupby
-from typing import Final, NamedTuple, get_args
+from typing import Final, NamedTuple, cast
 
 from chronosdb.node.fired.attempts import read_attempts
-from chronosdb.node.fired.outcomes import (
-    ended_as,
-    failure_lsns,
-    is_forgotten,
-    read_failures,
-    settled_state,
-)
+from chronosdb.node.fired.outcomes import OutcomeReader, failures_among, read_failures
+from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.outcomes import Mark
 from chronosdb.node.peers.task_messages import JobOutcome, Results
+from chronosdb.wire.choices import JobStatus
+from chronosdb.wire.statuses import STATUSES
 
-_URGENCY: Final[dict[JobOutcome, int]] = {one: n for n, one in enumerate(get_args(JobOutcome))}
-_ENDED: Final[dict[str, JobOutcome]] = {
-    "expired": "expired",
-    "withdrawn": "withdrawn",
-    "stopped": "withdrawn",
-    "finished": "finished",
-    "skipped": "skipped",
-}
+_URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
 #: The positions that one step of heavy work covers, times the number of groups.
 _STEP_OUTCOMES: Final = 256
 _REASON_CHARS: Final = 200
 
 
 class Finished(NamedTuple):
-    """An event's outcome, as far as the log has it. A retried dead letter is an event of its own."""
+    """An event's most urgent status in any group. A retried dead letter is an event of its own."""
 
-    outcome: JobOutcome
-    #: The last failure in the group that has this outcome, unless the job has succeeded since.
-    failure_lsn: int | None
+    status: JobStatus
+    #: The last failure in the group that has this status, unless the job has succeeded since.
+    failure: Mark | None
     #: Those of its attempts in all groups, if they were asked for.
     durations_ms: list[int]
 
+    @property
+    def outcome(self) -> JobOutcome:
+        """The status in the words of version 0.11.0, whose "retrying" includes the next attempt."""
+        if self.status in {"waiting", "running"} and self.failure is not None:
+            return "retrying"
+        return cast("JobOutcome", STATUSES[self.status].outcome)
 
-async def read_results(
-    leader: Partition, positions: Sequence[int], kafka_groups: Collection[str]
+
+async def read_statuses(
+    stories: Stories, leader: Partition, positions: Sequence[int], kafka_groups: Collection[str]
 ) -> Results:
-    """Return the outcome of each position, with the reason for its failure."""
-    found = await read_finished(leader, sorted(set(positions)), kafka_groups)
+    """Return the status of each position, with the reason for its failure."""
+    found = await read_finished(stories, leader, sorted(set(positions)), kafka_groups)
     rows = []
     for at in range(0, len(positions), _STEP_OUTCOMES):
         await leader.give_way()
         some = [found[position] for position in positions[at : at + _STEP_OUTCOMES]]
-        failures = await read_failures(leader, filter(None, (one.failure_lsn for one in some)))
+        failures = await read_failures(leader, filter(None, (one.failure for one in some)))
         for one in some:
-            failure = failures.get(one.failure_lsn or -1)
+            failure = one.failure and failures.get(one.failure)
             reason = "" if failure is None else failure.reason or failure.error_type
             rows.append((one.outcome, reason[:_REASON_CHARS]))
-    return Results(rows)
+    return Results(rows, [found[position].status for position in positions])
 
 
 async def read_finished(
+    stories: Stories,
     leader: Partition,
     positions: Sequence[int],
     kafka_groups: Collection[str],
     *,
     with_durations: bool = False,
 ) -> dict[int, Finished]:
-    """Return the outcome of each of some ascending positions, in steps of heavy work."""
-    found = {}
+    """Return the status of each of some ascending positions, in steps of heavy work."""
+    found: dict[int, Finished] = {}
+    if not positions:
+        return found
+    reader = await stories.reader(leader, leader.groups, (positions[0], positions[-1] + 1))
     for step in _steps(positions, max(1, _STEP_OUTCOMES // max(1, len(leader.groups)))):
         await leader.give_way()
         marks = await leader.read(_marks, leader, step[0], step[-1] + 1)
-        for position in step:
-            found[position] = _most_urgent(leader, position, marks.get(position, {}), kafka_groups)
+        for at in step:
+            found[at] = _most_urgent(leader, reader, at, marks.get(at, {}), kafka_groups)
         if with_durations:
             marked = [(at, own) for at in step for own in marks.get(at, {}).values()]
             for (_, at), attempts in (await read_attempts(leader, marked)).items():
@@ -88,34 +89,27 @@ def _steps(positions: Sequence[int], size: int) -> Iterator[list[int]]:
 def _marks(leader: Partition, start: int, stop: int) -> dict[int, dict[str, list[Mark]]]:
     """Return the marks of a range, by position and group."""
     marks = defaultdict[int, dict[str, list[Mark]]](dict)
-    for mark in leader.outcomes.marks(start, stop, with_attempts=True):
+    for mark in leader.outcomes.marks(start, stop, for_stories=True):
         for position in range(max(start, mark.start), min(stop, mark.stop)):
             marks[position].setdefault(mark.group, []).append(mark)
     return marks
 
 
 def _most_urgent(
-    leader: Partition, position: int, marks: dict[str, list[Mark]], kafka_groups: Collection[str]
+    leader: Partition,
+    reader: OutcomeReader,
+    position: int,
+    marks: dict[str, list[Mark]],
+    kafka_groups: Collection[str],
 ) -> Finished:
     if not leader.groups:
-        is_withdrawn = position in leader.outcomes.withdrawn
-        return Finished("withdrawn" if is_withdrawn else "unfinished", None, [])
-    outcomes = {
-        name: _outcome(leader, name, position, marks.get(name, [])) for name in leader.groups
-    }
+        return Finished(
+            "cancelled" if position in leader.outcomes.withdrawn else "waiting", None, []
+        )
+    statuses = {name: reader.status(name, position, marks.get(name, ())) for name in leader.groups}
     for name in kafka_groups:  # A committed offset does not tell how a job has ended.
-        if outcomes.get(name) == "succeeded":
-            outcomes[name] = "finished"
-    group = min(outcomes, key=lambda name: _URGENCY[outcomes[name]])
-    lsns = [] if outcomes[group] == "succeeded" else failure_lsns(marks.get(group, ()))
-    return Finished(outcomes[group], lsns[-1] if lsns else None, [])
-
-
-def _outcome(leader: Partition, group: str, position: int, marks: list[Mark]) -> JobOutcome:
-    state = settled_state(leader, group, position, marks)
-    if state is None:
-        return "retrying" if failure_lsns(marks) else "unfinished"
-    if state == "acked" and is_forgotten(leader, position, marks):
-        return "finished"
-    # An event that was acked before its job ran may have no ending yet.
-    return _ENDED.get(state) or ended_as(leader, state, marks) or "unfinished"
+        if statuses.get(name) == "succeeded":
+            statuses[name] = "unknown"
+    group = min(statuses, key=lambda name: _URGENCY[statuses[name]])
+    failures = [] if statuses[group] == "succeeded" else failures_among(marks.get(group, ()))
+    return Finished(statuses[group], failures[-1] if failures else None, [])

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 from typing import Final, cast
 
 from msgspec.structs import astuple, replace
 
 from chronosdb.node.broker.dead_letters import letter_id
 from chronosdb.node.fired.holders import Holders
+from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.partition.delivering.holds import Hold
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.partition.stored.records import FailureNote, SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
 from chronosdb.raft import FeatureLevel
 from chronosdb.sched import FairQueue, Instant, Lease, RetryRows
 from chronosdb.wal import OutOfRange
-from chronosdb.wire.choices import JobEnding, OutcomeState
+from chronosdb.wire.choices import JobStatus, OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
+from chronosdb.wire.statuses import ENDINGS, STATUSES
 
 _STATES: Final[dict[int, str]] = {
     SettleReason.DEAD_LETTERED: "dead",
@@ -28,10 +30,23 @@ _STATES: Final[dict[int, str]] = {
     SettleReason.WITHDRAWN: "withdrawn",
     SettleReason.STOPPED: "withdrawn",
 }
+#: The status of a job in each state but "acked".
+_STATUSES: Final[dict[str, JobStatus]] = {
+    "waiting": "waiting",
+    "running": "running",
+    "retrying": "retrying",
+    "dead": "failed",
+    "expired": "expired",
+    "withdrawn": "cancelled",
+    "stopped": "cancelled",
+    "skipped": "skipped",
+    "finished": "unknown",
+}
 #: Beyond this much text in one response, older failures lose their tracebacks.
 _TRACEBACK_BYTES: Final = 2 * 1024 * 1024
-#: Beyond this much of the log, they are left out.
+#: Beyond this much, they are left out.
 _FAILURE_BYTES: Final = 8 * 1024 * 1024
+_FAILURE_OVERHEAD: Final = 128
 #: The blocks of marks that one request keeps in memory.
 _BLOCKS_KEPT: Final = 4
 
@@ -52,6 +67,12 @@ def settled_state(
         return "withdrawn"
     if not leader.groups[group].cursor.is_settled(position):
         return None
+    return (
+        "skipped" if position < outcomes.start_of(group) else _settled_as(leader, position, marks)
+    )
+
+
+def _settled_as(leader: Partition, position: int, marks: Iterable[Mark]) -> str:
     is_stopped = False
     for mark in marks:
         is_stopped |= mark.tag == records.STOP_REQUEST
@@ -59,26 +80,39 @@ def settled_state(
             return (
                 "stopped" if is_stopped and mark.tag == SettleReason.STOPPED else _STATES[mark.tag]
             )
-    if position < outcomes.start_of(group):
-        return "skipped"
-    return "acked" if position >= outcomes.known_from else "finished"
+    return "acked" if position >= leader.outcomes.known_from else "finished"
 
 
-def is_forgotten(leader: Partition, position: int, marks: Sequence[Mark]) -> bool:
-    """Tell whether compaction has kept an event, but perhaps not the records of its failures."""
-    return not marks and position < leader.events.compacted_end
-
-
-def ended_as(leader: Partition, state: str | None, marks: Sequence[Mark]) -> JobEnding | None:
-    """Return `GroupOutcome.ended_as`, given an event's state and its own marks."""
+def status_of(
+    leader: Partition, group: str, position: int, state: str, marks: Sequence[Mark]
+) -> JobStatus:
+    """Return a job's status, given its `state` and its own marks. No other code decides that (I45)."""
+    outcomes = leader.outcomes
+    if state == "skipped" and position < outcomes.start_of(group):
+        state = (
+            state if outcomes.is_skipped(group, position) else _settled_as(leader, position, marks)
+        )
     if state != "acked":
-        return "failed" if state == "dead" else None
-    if reported := [mark.outcome for mark in marks if mark.outcome]:
-        return cast("JobEnding", reported[-1])
+        return _STATUSES[state]
+    if (noted := deciding_mark(marks)) is not None and noted.outcome is not None:
+        is_untracked = noted.outcome == "running" and not outcomes.early.runner_of(group, position)
+        return "unknown" if is_untracked else noted.outcome
     latest = [mark for mark in marks if mark.is_attempt][-1:]
-    if leader.feature_level < FeatureLevel.V8 or any(mark.is_early_ack for mark in latest):
-        return None
+    # Compaction keeps an event without the records of its notes.
+    is_forgotten = not marks and position < leader.events.compacted_end
+    is_early = any(mark.is_early_ack for mark in latest)
+    if is_forgotten or is_early or leader.feature_level < FeatureLevel.V8:
+        return "unknown"
     return "succeeded"
+
+
+def deciding_mark(marks: Iterable[Mark]) -> Mark | None:
+    """Return the note that gives an acked job its status.
+
+    It belongs to the latest attempt. Within that, the worker's own word on the job's end counts most.
+    """
+    notes = [mark for mark in marks if mark.outcome]
+    return max(notes, key=lambda one: (one.noted[0], one.outcome in ENDINGS, one.lsn), default=None)
 
 
 class MarkReader:
@@ -101,7 +135,7 @@ class MarkReader:
             self._applied_lsn = leader.applied_lsn
         if block not in self._blocks:
             self._blocks[block] = by_group(
-                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK, with_attempts=True)
+                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK, for_stories=True)
             )
         return self._blocks[block]
 
@@ -109,7 +143,10 @@ class MarkReader:
 class OutcomeReader:
     """Reads outcomes in one partition, for one request."""
 
-    def __init__(self, leader: Partition, holders: Holders, now: Instant) -> None:
+    def __init__(
+        self, leader: Partition, holders: Holders, running: RunningJobs, now: Instant
+    ) -> None:
+        self._running = running
         self._leader = leader
         self._holders = holders
         self._now = now
@@ -127,13 +164,46 @@ class OutcomeReader:
         has_failed = outcome.state in {"dead", "retrying"}
         if has_failed and self._leader.deliveries.failures.is_writing(group, position):
             outcome = GroupOutcome(group, "running")  # Its failure is not committed yet.
-        if not is_forgotten(self._leader, position, marks):
-            outcome = replace(outcome, ended_as=ended_as(self._leader, outcome.state, marks))
+        status = status_of(self._leader, group, position, outcome.state, marks)
+        outcome = with_status(outcome, status)
+        if status == "running":
+            outcome = self._while_running(outcome, position, marks)
         for stop_ms, user in filter(None, (mark.stop_request for mark in marks)):
             outcome = replace(
                 outcome, stop_ts=self._leader.times.to_clock(stop_ms), stopped_by=user
             )
         return outcome
+
+    def status(self, group: str, position: int, marks: Sequence[Mark]) -> JobStatus:
+        """Return only the status of `outcome`, for an event that has not expired unsettled."""
+        state = settled_state(self._leader, group, position, marks)
+        if state is None:
+            state = self._unsettled_state(group, position)
+        return status_of(self._leader, group, position, state, marks)
+
+    def _unsettled_state(self, group: str, position: int) -> str:
+        if position in self._leader.groups[group].stopping:
+            return self._stopping(group, position).state
+        queue = self._leader.deliveries.queue(group)
+        is_dead = queue is not None and queue.is_given_up(position)
+        return "dead" if is_dead else self._unsettled(group, position).state
+
+    def _while_running(
+        self, outcome: GroupOutcome, position: int, marks: Sequence[Mark]
+    ) -> GroupOutcome:
+        """Add a job's progress, and who has started it when if that was after its ack."""
+        leader = self._leader
+        progress = self._running.progress(leader, outcome.group, position)
+        runner = leader.outcomes.early.runner_of(outcome.group, position)
+        if runner is None or (noted := deciding_mark(marks)) is None:
+            return replace(outcome, progress_json=progress)
+        return replace(
+            outcome,
+            progress_json=progress,
+            attempt=runner.attempt,
+            worker=runner.worker,
+            started_ts=leader.times.to_clock(noted.noted[1]),
+        )
 
     def _outcome(
         self,
@@ -199,38 +269,73 @@ class OutcomeReader:
             return self._leased(group, position, lease)
         if queue is not None and not queue.is_open(position, position + 1):
             return GroupOutcome(group, "running")  # Its ack is not committed yet.
+        if not (len(self._leader.groups[group].retries) if queue is None else queue.retrying):
+            return GroupOutcome(group, "waiting")
         for found, attempt, due_ms, _ in next_retries(self._leader, group, position, 1).tolist():
             if found == position:
                 return GroupOutcome(group, "retrying", attempt, due_ms)
         return GroupOutcome(group, "waiting")
 
 
-async def read_failures(leader: Partition, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
-    """Read the newest of these FAILURE records, except those that retention has just deleted."""
-    log = leader.history().log
-    newest_first = sorted(set(lsns), reverse=True)
+def with_status(outcome: GroupOutcome, status: JobStatus) -> GroupOutcome:
+    """Return an outcome with a status, and with the `ended_as` that follows from it."""
+    return replace(outcome, status=status, ended_as=STATUSES[status].ended_as)
 
-    def read() -> dict[int, FailedAttempt]:
+
+async def read_failures(leader: Partition, marks: Iterable[Mark]) -> dict[Mark, FailedAttempt]:
+    """Read the newest of these failures, except those that retention has just deleted."""
+    newest_first = sorted(set(marks), key=lambda mark: -mark.lsn)
+
+    def read() -> dict[Mark, FailedAttempt]:
         found = {}
         nbytes = 0
-        for lsn in newest_first:
+        for mark, note, ts_ms in _read_notes(leader, newest_first):
             if nbytes > _FAILURE_BYTES:
                 break
-            with suppress(OutOfRange):
-                record = log.read(lsn)
-                note = records.read_failure(record)
-                nbytes = nbytes + len(record.body)
-                error = note.error or ErrorTrace()
-                if nbytes > _TRACEBACK_BYTES:
-                    error = replace(error, traceback="")
-                details = note.reason, *astuple(error), note.counts, note.worker
-                failed_ms = leader.times.to_clock(record.ts_ms)
-                found[lsn] = FailedAttempt(note.attempt, failed_ms, *details)
+            error = note.error or ErrorTrace()
+            nbytes += _FAILURE_OVERHEAD + len(note.reason) + len(error.traceback)
+            if nbytes > _TRACEBACK_BYTES:
+                error = replace(error, traceback="")
+            details = note.reason, *astuple(error), note.counts, note.worker
+            found[mark] = FailedAttempt(note.attempt, leader.times.to_clock(ts_ms), *details)
         return found
 
     return await leader.events.in_thread(read) if newest_first else {}
 
 
-def failure_lsns(marks: Iterable[Mark]) -> list[int]:
-    """Return the LSNs of the FAILURE records among an event's marks in one group, oldest first."""
-    return [mark.lsn for mark in marks if mark.is_failure]
+async def read_results(
+    leader: Partition, marks: Sequence[Mark], room: int
+) -> dict[Mark, tuple[str | None, int]]:
+    """Read the results of these notes with their sizes. Beyond `room` bytes, keep only the sizes."""
+
+    def read() -> dict[Mark, tuple[str | None, int]]:
+        found = {}
+        left = room
+        for mark, note, _ in _read_notes(leader, marks):
+            nbytes = len(note.result.encode())
+            found[mark] = note.result if nbytes <= left else None, nbytes
+            left -= nbytes if nbytes <= left else 0
+        return found
+
+    return await leader.events.in_thread(read) if marks else {}
+
+
+def _read_notes(
+    leader: Partition, marks: Iterable[Mark]
+) -> Iterator[tuple[Mark, FailureNote, int]]:
+    """Yield the marks whose records are stored, each with its note and log time. Blocking I/O."""
+    log = leader.history().log
+    for lsn, alike in groupby(marks, lambda mark: mark.lsn):
+        try:
+            record = log.read(lsn)
+        except OutOfRange:
+            continue
+        parts = (part for part in records.parts(record) if part.kind == records.Kind.FAILURE)
+        notes = list(map(records.read_failure, parts))[::-1]
+        for mark in alike:
+            yield mark, next(filter(mark.is_of, notes)), record.ts_ms
+
+
+def failures_among(marks: Iterable[Mark]) -> list[Mark]:
+    """Return the failures among an event's marks in one group, oldest first."""
+    return [mark for mark in marks if mark.is_failure]

@@ -7,9 +7,10 @@ and so do the requests that name the event by its original id.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from math import inf
 from typing import Final, NamedTuple
 
@@ -26,11 +27,15 @@ from chronosdb.node.fired.holders import Holders
 from chronosdb.node.fired.outcomes import (
     MarkReader,
     OutcomeReader,
-    failure_lsns,
+    deciding_mark,
+    failures_among,
     next_retries,
     read_failures,
+    read_results,
     settled_state,
+    with_status,
 )
+from chronosdb.node.fired.running import RunningJobs
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import controls_of, in_force
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -38,18 +43,23 @@ from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.firing import Firing
+from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT, Mark
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, FindLetter, LetterFound
 from chronosdb.node.runtime.clocks.clock import Clock
-from chronosdb.sched import RetryRows, RunSet
+from chronosdb.raft import GroupInfo
+from chronosdb.sched import RetryRows, Run, RunSet
 from chronosdb.wire import encode_batch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict
+from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.limits import MAX_RESULT_BYTES
 from chronosdb.wire.messages import REDRIVE_GROUP
+from chronosdb.wire.statuses import FAILURES
 
+NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
 #: How often a story follows a dead letter that was retried and failed again.
 _RETRIED_LETTERS_MAX: Final = 32
 #: The groups that a story goes through before other tasks get a turn.
@@ -58,6 +68,10 @@ _STEP_GROUPS: Final = 256
 _STEP_RETRIES: Final = 512
 #: The oldest retries that a search for their ids reads.
 _SEARCH_RETRIES: Final = 4096
+#: The marks that one page of a listing reads, in its search for failed jobs.
+_SEARCH_ROWS: Final = 512
+#: What an event and its results may take. With its failures, a story must fit into a peer's frame.
+_STORY_BYTES: Final = 5 * 1024 * 1024
 _LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
 
 
@@ -71,79 +85,116 @@ class _Trail(NamedTuple):
 class Stories:
     """Answers for the partitions that this node leads."""
 
-    def __init__(self, broker: Broker, consumers: Consumers, clock: Clock) -> None:
+    def __init__(
+        self, broker: Broker, consumers: Consumers, running: RunningJobs, clock: Clock
+    ) -> None:
+        self._running = running
         self._broker = broker
         self._consumers = consumers
         self._clock = clock
         broker.router.serve(FindLetter, _find_letter, INTERNAL)
 
-    async def with_outcomes(
-        self, leader: Partition, found: Found, event: m.GetReply
+    async def find(self, leader: Partition, request: m.GetStory) -> Found | None:
+        """Look up the event that a request names."""
+        if request.offset is None:
+            return await leader.read(leader.find, request.message_id)
+        if request.message_id in await ids_at(leader, request.offset):
+            return await leader.read(leader.find_at, request.offset)
+        return None
+
+    async def story(
+        self,
+        leader: Partition,
+        request: m.GetStory,
+        offset: int | None = None,
+        firing: Firing | None = None,
     ) -> m.StoryReply:
-        """Add its outcome in each group to an event that was looked up."""
-        firing = await _firing(leader, found)
-        if firing is None:
+        """Return an event with its outcomes. A caller may know its `offset` and its `firing`."""
+        found = await self.find(
+            leader, request if offset is None else replace(request, offset=offset)
+        )
+        if found is None:
+            return m.StoryReply(NO_REQUEST, NO_EVENT)
+        own = await leader.events.one(found.offset)
+        event = encode_event(leader, found, own)
+        if (firing := firing or await _firing(leader, found)) is None:
             return m.StoryReply(NO_REQUEST, event)
-        stored, row, _ = await leader.events.one(found.offset)
-        groups = [
-            in_force(info, self._broker.all_groups) for info in self._broker.groups(leader.id.topic)
-        ]
-        modes = {info.group: info.mode for info in groups}
-        paused = {info.group for info in groups if info.paused_ms}
-        for info in groups:  # Only an open group knows the rates that a former leader handed over.
+        names = sorted(leader.groups) if request.group is None else [request.group]
+        room = max(MAX_RESULT_BYTES, _STORY_BYTES - len(event.batch))
+        outcomes = await self._outcomes(leader, names, firing.position, own, room)
+        if not leader.may_show(found.offset):  # Its results may have been blanked meanwhile.
+            return m.StoryReply(NO_REQUEST, NO_EVENT)
+        is_withdrawn = firing.position in leader.outcomes.withdrawn
+        fired_ms = leader.times.to_clock(firing.fired_ms)
+        return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
+
+    async def reader(self, leader: Partition, groups: Iterable[str], span: Run) -> OutcomeReader:
+        """Return a reader for a range of positions, once their holders have said which run."""
+        holders = Holders(self._consumers, leader)
+        for name in groups:
+            holders.add_all(name, RunSet([span]))
+        await holders.inquire()
+        return OutcomeReader(leader, holders, self._running, self._clock.instant())
+
+    async def _outcomes(
+        self, leader: Partition, names: list[str], position: int, event: Slice, room: int
+    ) -> list[m.GroupOutcome]:
+        """Return a fired event's outcomes in some groups, with up to `room` bytes of results."""
+        batch = event.stored.batch
+        key = batch.key(event.start)
+        infos = self._open_groups(leader)
+        trails = {}
+        holders = Holders(self._consumers, leader)
+        marks = MarkReader(leader)
+        for n, name in enumerate(names):
+            await _pause(n)
+            trails[name] = await self._trail(leader, name, position, key, marks)
+            holders.add_all(name, _positions(trails[name].positions[-1:]))
+        await holders.inquire()
+        reader = OutcomeReader(leader, holders, self._running, self._clock.instant())
+        told = []
+        marked = []
+        results = {}
+        for n, (name, (positions, letter_state)) in enumerate(trails.items()):
+            await _pause(n)
+            failures = []
+            for at in positions:
+                last = await marks.of(name, at)
+                failures += failures_among(last)
+                marked.append((at, last))
+            if name not in leader.groups:
+                continue
+            expires_ms = batch.expires(event.start) if len(positions) == 1 else None
+            outcome = reader.outcome(name, positions[-1], key, expires_ms, last)
+            if (
+                name in infos and infos[name].mode == KAFKA_MODE
+            ):  # It has only its committed offset.
+                is_done = leader.groups[name].cursor.is_settled(position)
+                outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
+                outcome = with_status(outcome, "unknown" if is_done else "waiting")
+            if (
+                outcome.status == "succeeded"
+                and (noted := deciding_mark(last))
+                and noted.has_result
+            ):
+                results[name] = noted
+            is_paused = name in infos and bool(infos[name].paused_ms)
+            outcome = replace(outcome, letter_state=letter_state, paused=is_paused)
+            told.append((outcome, failures[-FAILURES_KEPT:]))
+        outcomes = await _with_attempts(leader, await _explained(leader, told), trails, marked)
+        return await _with_results(leader, outcomes, results, room) if results else outcomes
+
+    def _open_groups(self, leader: Partition) -> dict[str, GroupInfo]:
+        """Return the topic's groups. Only an open one knows the rates of a former leader's keys."""
+        broker = self._broker
+        groups = [in_force(info, broker.all_groups) for info in broker.groups(leader.id.topic)]
+        for info in groups:
             is_closed = info.group in leader.groups and not leader.deliveries.opened_group(
                 info.group
             )
             if is_closed and controls_of(info).key_rate:
                 self._consumers.open_group(leader, info.group, info.mode)
-        trails = {}
-        holders = Holders(self._consumers, leader)
-        marks = MarkReader(leader)
-        key = stored.batch.key(row)
-        for n, name in enumerate(sorted(leader.groups)):
-            await _pause(n)
-            trails[name] = await self._trail(leader, name, firing.position, key, marks)
-            holders.add_all(name, _positions(trails[name].positions[-1:]))
-        await holders.inquire()
-        reader = OutcomeReader(leader, holders, self._clock.instant())
-        told = []
-        marked = []
-        for n, (name, (positions, letter_state)) in enumerate(trails.items()):
-            await _pause(n)
-            lsns = []
-            for position in positions:
-                last = await marks.of(name, position)
-                lsns += failure_lsns(last)
-                marked.append((position, last))
-            if name in leader.groups:
-                expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
-                outcome = reader.outcome(
-                    name, positions[-1], stored.batch.key(row), expires_ms, last
-                )
-                if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
-                    is_done = leader.groups[name].cursor.is_settled(firing.position)
-                    outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
-                outcome = replace(outcome, letter_state=letter_state, paused=name in paused)
-                told.append((outcome, lsns[-FAILURES_KEPT:]))
-        is_withdrawn = firing.position in leader.outcomes.withdrawn
-        outcomes = await _with_attempts(leader, await _explained(leader, told), trails, marked)
-        fired_ms = leader.times.to_clock(firing.fired_ms)
-        return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
-
-    async def report(self, leader: Partition, request: m.Report) -> m.Done:
-        """Record how a worker's attempts have ended. A deleted group needs no report."""
-        name = request.group
-        if name in leader.groups:
-            if leader.deliveries.opened_group(name) is None:
-                mode = self._broker.group(request.topic, name).mode
-                if mode == KAFKA_MODE:
-                    raise Conflict(
-                        f"group {name!r} belongs to Kafka consumers, and takes no reports"
-                    )
-                self._consumers.open_group(leader, name, mode)
-            await await_callback_in_time(partial(leader.deliveries.group(name).report, request))
-        is_full = not leader.history().log.has_space()
-        return m.Done(NO_REQUEST, "the node's disk is full" if is_full else "")
+        return {info.group: info for info in groups}
 
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
@@ -184,21 +235,23 @@ class Stories:
             return await self._broker.router.call(FindLetter(topic.name, index, name))
         return LetterFound(None)
 
-    async def list_events(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
-        """Return a page of a group's running or retrying events, or of both."""
+    async def list_events(
+        self, leader: Partition, request: m.ListGroupEvents | m.ListJobs
+    ) -> m.GroupEventsPage:
+        """Return a page of a group's events that have the requested states or statuses."""
         group = request.group
         empty = memoryview(b"")
         info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
         info = in_force(info, self._broker.all_groups)
-        positions = _active(leader, request)
+        positions, following = await _candidates(leader, request)
         if not positions:
-            return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)
+            return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], following)
         wanted = _positions(positions[: request.limit])
         holders = Holders(self._consumers, leader)
         due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
         holders.add_all(group, wanted)
         await holders.inquire()
-        reader = OutcomeReader(leader, holders, self._clock.instant())
+        reader = OutcomeReader(leader, holders, self._running, self._clock.instant())
         events = [(page, i) for page in pages for i in range(page.batch.count)]
         rows = []
         told = []
@@ -211,10 +264,12 @@ class Stories:
             outcome = reader.outcome(
                 group, positions[n], page.batch.key(i), page.batch.expires(i), own
             )
-            states = (request.state,) if request.state else ("running", "retrying")
-            if outcome.state in states and leader.may_show(due.offsets.item(n)):
+            word = outcome.status if isinstance(request, m.ListJobs) else outcome.state
+            if word in _wanted(request) and leader.may_show(due.offsets.item(n)):
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
-                told.append((replace(outcome, paused=bool(info.paused_ms)), failure_lsns(own)[-1:]))
+                told.append(
+                    (replace(outcome, paused=bool(info.paused_ms)), failures_among(own)[-1:])
+                )
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))
         return m.GroupEventsPage(
             NO_REQUEST,
@@ -223,7 +278,7 @@ class Stories:
             leader.times.column_to_clock(columns[2::3].tobytes()),
             memoryview(encode_batch(rows)) if rows else empty,
             await _explained(leader, told),
-            positions[len(events)] if len(events) < len(positions) else None,
+            positions[len(events)] if len(events) < len(positions) else following,
         )
 
     async def retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
@@ -304,15 +359,50 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
     return LetterFound(_LETTER_STATES.get(state, "redriven"), name)
 
 
+def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:
+    """Build the response to an event lookup: the event, its state and its current due time."""
+    batch = event.stored.batch.select([event.start])
+    if found.moved_ms is not None:
+        batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
+    published_ms = partition.times.to_clock(event.stored.published_at(event.start))
+    return m.GetReply(
+        NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob, found.is_old
+    )
+
+
+async def ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
+    """Return the id of the event at an offset, and the original one if it retries a dead letter."""
+    if not (offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)):
+        return ()
+    stored, row, _ = await leader.events.one(offset)
+    return stored.batch.message_id(row), as_published(stored.batch, row)[1].message_id
+
+
 async def _explained(
-    leader: Partition, told: Collection[tuple[m.GroupOutcome, list[int]]]
+    leader: Partition, told: Collection[tuple[m.GroupOutcome, list[Mark]]]
 ) -> list[m.GroupOutcome]:
-    """Add to each outcome the failures at the LSNs that come with it."""
-    failures = await read_failures(leader, (lsn for _, lsns in told for lsn in lsns))
+    """Add to each outcome the failures whose marks come with it."""
+    failures = await read_failures(leader, (mark for _, marks in told for mark in marks))
     return [
-        replace(outcome, failures=[failures[lsn] for lsn in lsns if lsn in failures])
-        for outcome, lsns in told
+        replace(outcome, failures=[failures[mark] for mark in marks if mark in failures])
+        for outcome, marks in told
     ]
+
+
+async def _with_results(
+    leader: Partition, outcomes: list[m.GroupOutcome], marks: Mapping[str, Mark], room: int
+) -> list[m.GroupOutcome]:
+    """Add their results to the groups that have `marks`. No success is shown without it (I45)."""
+    results = await read_results(leader, list(marks.values()), room)
+
+    def completed(outcome: m.GroupOutcome) -> m.GroupOutcome:
+        if (mark := marks.get(outcome.group)) is None:
+            return outcome
+        if mark not in results:
+            return with_status(outcome, "unknown")
+        return replace(outcome, result_json=results[mark][0], result_bytes=results[mark][1])
+
+    return list(map(completed, outcomes))
 
 
 async def _with_attempts(
@@ -332,21 +422,46 @@ async def _with_attempts(
     return [replace(outcome, attempts=attempts(outcome.group)) for outcome in outcomes]
 
 
-def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
-    """Return the positions that a page may list, and the first one of the next page."""
+def _wanted(request: m.ListGroupEvents | m.ListJobs) -> Sequence[str]:
+    if isinstance(request, m.ListJobs):
+        return request.statuses
+    return (request.state,) if request.state else ("running", "retrying")
+
+
+async def _candidates(
+    leader: Partition, request: m.ListGroupEvents | m.ListJobs
+) -> tuple[list[int], int | None]:
+    """Return the positions that a page may list, with the first one of the next page.
+
+    If the search for failures has stopped early, the place to go on from follows them.
+    """
     group = request.group
-    start = request.position
+    start = max(request.position, leader.first_position)
     limit = request.limit + 1
+    wanted = _wanted(request)
+    stop = end = leader.end_position
+    runs: list[Run] = []
+    if not set(wanted).isdisjoint(FAILURES):
+        await leader.give_way()
+        failed, stop = await leader.read(
+            leader.outcomes.maybe_failed, group, start, end, _SEARCH_ROWS
+        )
+        runs += islice(failed, limit)
     if group not in leader.groups:
-        return []
-    positions = []
-    if request.state != "running":
-        positions += next_retries(leader, group, start, limit)["position"].tolist()
-    if (queue := leader.deliveries.queue(group)) is not None:
+        return [], None
+    if "retrying" in wanted:
+        runs += _positions(next_retries(leader, group, start, limit)["position"].tolist())
+    queue = leader.deliveries.queue(group)
+    if queue is not None and not set(wanted) <= set(FAILURES):
         # Any lease may belong on either list, because a retry can wait in a member's buffer.
-        for first, stop, _ in queue.next_leases(start, limit):
-            positions += range(first, min(stop, first + limit))
-    return sorted(positions)[:limit]
+        runs += (piece[:2] for piece in queue.next_leases(start, limit))
+    if "running" in wanted and isinstance(request, m.ListJobs):
+        for own in leader.outcomes.early.get(group, {}).values():
+            runs += own.overlaps(start, end)[:limit]
+    positions = (at for run in RunSet(runs).overlaps(0, stop) for at in range(*run))
+    visible = leader.history().state.hidden.visible
+    shown = list(islice((at for at in positions if at in visible), limit))
+    return shown, stop if stop < end else None
 
 
 async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from chronosdb.node.fired.finished import Finished, read_finished
+from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
@@ -19,7 +20,9 @@ _BYTES_MAX: Final = 256 * 1024 * 1024
 _NAMES_MAX: Final = 1000
 
 
-async def tally(leader: Partition, request: TallyTasks, kafka_groups: Collection[str]) -> Tallies:
+async def tally(
+    stories: Stories, leader: Partition, request: TallyTasks, kafka_groups: Collection[str]
+) -> Tallies:
     """Serve a `TallyTasks`."""
     end = leader.end_position
     start, cut_ms = await _first(leader, request, end)
@@ -27,7 +30,9 @@ async def tally(leader: Partition, request: TallyTasks, kafka_groups: Collection
     uncounted = 0
     while start < end and not request.dry_run:
         names, start = await _names(leader, start, min(end, start + _STEP_EVENTS))
-        finished = await read_finished(leader, list(names), kafka_groups, with_durations=True)
+        finished = await read_finished(
+            stories, leader, list(names), kafka_groups, with_durations=True
+        )
         await leader.give_way()
         for position, name in names.items():
             if name not in by_task and len(by_task) < _NAMES_MAX:
@@ -71,6 +76,7 @@ async def _names(leader: Partition, start: int, stop: int) -> tuple[dict[int, st
 
 def _count(row: Tally, event: Finished) -> None:
     row.outcomes[event.outcome] = row.outcomes.get(event.outcome, 0) + 1
+    row.statuses[event.status] = row.statuses.get(event.status, 0) + 1
     if event.durations_ms:
         row.timed += len(event.durations_ms)
         row.total_ms += sum(event.durations_ms)

@@ -231,6 +231,11 @@ class Consumers:
         found = self._groups.get((topic, group))
         return {} if found is None else dict(sorted(found.members.items()))
 
+    def has_member(self, topic: str, group: str, name: str) -> bool:
+        """Tell whether a member of a group is subscribed on this node."""
+        found = self._groups.get((topic, group))
+        return found is not None and name in found.members
+
     def all_members(self) -> list[Subscription]:
         """Return the local members of all groups."""
         return [member for group in self._groups.values() for member in group.members.values()]

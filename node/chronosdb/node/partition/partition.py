@@ -46,7 +46,7 @@ from chronosdb.node.partition.writing.changes import (
     Hint,
 )
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
-from chronosdb.node.partition.writing.committer import CommitOptions, Committer
+from chronosdb.node.partition.writing.committer import CommitOptions, Committer, Watcher
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deadlines import check_wait
 from chronosdb.node.partition.writing.effects import RESULT_BYTES
@@ -310,6 +310,11 @@ class Partition:
         return self._committer.is_writing
 
     @property
+    def has_open_writes(self) -> bool:
+        """Whether any proposal has yet to be committed or refused."""
+        return self._committer.has_unanswered
+
+    @property
     def feature_level(self) -> int:
         """The level whose records every replica can read."""
         return self._committer.feature_level()
@@ -357,6 +362,10 @@ class Partition:
     def hurry_acks(self) -> None:
         """Commit the acks that would otherwise wait for the partition's next write."""
         self._committer.hurry()
+
+    def set_watcher(self, watcher: Watcher | None) -> None:
+        """Have each committed record passed to `watcher`."""
+        self._committer.watcher = watcher
 
     def replicated(self) -> None:
         """Continue the write that waits for other replicas, because one has made progress."""

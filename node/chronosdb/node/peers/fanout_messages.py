@@ -34,7 +34,13 @@ from chronosdb.node.peers.stateless_messages import (
     StatelessRequest,
     StatelessResponse,
 )
-from chronosdb.node.peers.task_messages import ReadResults, RescheduleByTask, TallyTasks
+from chronosdb.node.peers.task_messages import (
+    NoteEnd,
+    ReadResults,
+    RescheduleByTask,
+    TallyTasks,
+    WatchEnd,
+)
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
@@ -583,6 +589,7 @@ _ROUTED: Final = (
     RescheduleByTask,
     ReadResults,
     TallyTasks,
+    WatchEnd,
 )
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (
@@ -613,6 +620,7 @@ _NodeRequest: TypeAlias = (
     | WriteOffsets  # Needs feature level 1.
     | ReadOffsets  # Needs feature level 1.
     | OfferKafkaGroup
+    | NoteEnd  # Needs feature level 9.
     | SurveySplit  # Needs feature level 5.
 )
 _NodeResponse: TypeAlias = (

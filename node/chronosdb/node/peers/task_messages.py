@@ -1,4 +1,4 @@
-"""Peer messages with which the HTTP API learns how jobs have ended, and moves them by name."""
+"""Peer messages with which the HTTP API awaits and learns the ends of jobs, and moves them by name."""
 
 from __future__ import annotations
 
@@ -6,16 +6,17 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.node.peers.stateless_messages import RescheduleWhere
+from chronosdb.node.peers.stateless_messages import MAX_WAIT_MS, RescheduleWhere
 from chronosdb.wire import messages as m
+from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.messages.base import Count, Message, Millis, Name, PartitionId
+from chronosdb.wire.messages.stories import RawId
 from chronosdb.wire.messages.tasks import TaskName
 
 MAX_RESULTS: Final = 2048
 MAX_TALLY_EVENTS: Final = 100_000
 
-#: What has become of a fired event, the most urgent first. Its groups may differ in that, and the
-#: most urgent one counts. "finished" has no recorded outcome, as in a Kafka group.
+#: The coarser form of a job's status that version 0.11.0 introduced; see `wire/statuses.py`.
 JobOutcome: TypeAlias = Literal[
     "failed",
     "retrying",
@@ -42,6 +43,8 @@ class Results(Message, frozen=True, array_like=True, tag=876):
     """For each position, its outcome and the start of the reason for its last failure."""
 
     rows: list[tuple[JobOutcome, str]]
+    #: The status of each. Nodes before 0.12.0 omit this.
+    statuses: list[JobStatus] = field(default_factory=list)
 
 
 class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
@@ -62,11 +65,15 @@ class Tally(Struct, array_like=True):
     timed: Count = 0
     total_ms: Count = 0
     max_ms: Count = 0
+    #: The same events by their status. Nodes before 0.12.0 omit this.
+    statuses: dict[JobStatus, Count] = field(default_factory=dict)
 
     def add(self, other: Tally) -> None:
         """Include another tally in this one."""
         for outcome, count in other.outcomes.items():
             self.outcomes[outcome] = self.outcomes.get(outcome, 0) + count
+        for status, count in other.statuses.items():
+            self.statuses[status] = self.statuses.get(status, 0) + count
         self.timed += other.timed
         self.total_ms += other.total_ms
         self.max_ms = max(self.max_ms, other.max_ms)
@@ -98,3 +105,36 @@ class TallyTasks(m.Call[Tallies], frozen=True, array_like=True, tag=877):
     since_ms: Millis
     limit: Annotated[int, Meta(ge=1, le=MAX_TALLY_EVENTS)]
     dry_run: bool
+
+
+class WatchEnd(m.Call[m.Done], frozen=True, array_like=True, tag=880):
+    """Have a leader send `NoteEnd` to `node` if a story ends within `wait_ms`, or if it stops."""
+
+    level = 9
+    feature = "waiting for a job's end"
+
+    topic: Name
+    partition: PartitionId
+    offset: Count
+    message_id: RawId
+    group: Name | None
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+    node: str = ""
+    number: Count = 0
+
+    @property
+    def story(self) -> m.GetStory:
+        """The request for that story."""
+        return m.GetStory(
+            0, self.topic, self.partition, self.message_id, 0, self.offset, self.group
+        )
+
+
+class NoteEnd(Message, frozen=True, array_like=True, tag=881):
+    """Tell a node to read the story of its `WatchEnd` again. Response: `Done`."""
+
+    level = 9
+
+    topic: Name
+    partition: PartitionId
+    number: Count

@@ -47,7 +47,7 @@ from chronosdb.node.runtime.concurrency.tasks import run_each
 from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.limits import MAX_ACK_RUNS
-from chronosdb.wire.messages import Done, Report, Reported, Reporter
+from chronosdb.wire.messages import Done, Report, Reported, Reporter, ReportJobs
 from chronosdb.wire.messages.reports import MAX_REPORTED
 
 logger = logging.getLogger(__name__)
@@ -221,6 +221,7 @@ class LoanCollector:
     def _pass_report(  # noqa: PLR0917 - the arguments of a `PassReport`
         self,
         parent: _Parent,
+        kind: type[Report],
         group: str,
         generation: int,
         worker: Reporter,
@@ -229,13 +230,16 @@ class LoanCollector:
     ) -> None:
         """Pass attempts to every copy of a parent that may have one of their events."""
         ancestry = parent.ancestry
+        if self._broker.feature_level < ReportJobs.level:
+            kind = Report
+            attempts = list(filter(None, map(Reported.before_level_9, attempts)))
 
         async def send(index: int) -> None:
             end = ancestry.shared_positions(parent.id.partition, index)
             shared = [one for one in attempts if one.position < end]
             for at in range(0, len(shared), MAX_REPORTED):
                 fields = group, generation, worker, shared[at : at + MAX_REPORTED]
-                await self._broker.router.call(Report(NO_REQUEST, parent.id.topic, index, *fields))
+                await self._broker.router.call(kind(NO_REQUEST, parent.id.topic, index, *fields))
 
         if self._nursery and self._broker.feature_level >= Report.level:
             self._nursery.start_soon(_send_to_copies, parent, send, "report", outcome)

@@ -10,12 +10,13 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import on_leader
 from chronosdb.node.broker.router import CLIENT, await_callback_in_time
-from chronosdb.node.fired.finished import read_results
+from chronosdb.node.fired.finished import read_statuses
+from chronosdb.node.fired.reports import check_report
+from chronosdb.node.fired.stories import ids_at
 from chronosdb.node.fired.tallying import tally
 from chronosdb.node.fired.withdrawing import kafka_groups
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import ChangeAt
 from chronosdb.node.peers.task_messages import ReadResults, Results, Tallies, TallyTasks
@@ -33,15 +34,7 @@ _KINDS: Final[dict[str, type[m.Message]]] = {
 
 @on_leader("get_story", m.GetStory, Action.READ)
 async def _story(backend: Backend, leader: Partition, request: m.GetStory) -> m.StoryReply:
-    found = None
-    if request.offset is None:
-        found = await leader.read(leader.find, request.message_id)
-    elif request.message_id in await _ids_at(leader, request.offset):
-        found = await leader.read(leader.find_at, request.offset)
-    if found is None:
-        return m.StoryReply(NO_REQUEST, events.NO_EVENT)
-    event = events.encode_event(leader, found, await leader.events.one(found.offset))
-    return await backend.stories.with_outcomes(leader, found, event)
+    return await backend.stories.story(leader, request)
 
 
 @on_leader("get_many", m.GetMany, Action.READ)
@@ -56,16 +49,18 @@ async def _cancel_many(
     return await backend.withdrawer.cancel_many(leader, request)
 
 
+@on_leader("list_jobs", m.ListJobs, Action.READ)
 @on_leader("list_group_events", m.ListGroupEvents, Action.READ)
 async def _list(
-    backend: Backend, leader: Partition, request: m.ListGroupEvents
+    backend: Backend, leader: Partition, request: m.ListGroupEvents | m.ListJobs
 ) -> m.GroupEventsPage:
     return await backend.stories.list_events(leader, request)
 
 
-@on_leader("report", m.Report, Action.CONSUME, CLIENT)
+@on_leader("report_jobs", m.ReportJobs, Action.CONSUME, CLIENT, check=check_report)
+@on_leader("report", m.Report, Action.CONSUME, CLIENT, check=check_report)
 async def _report(backend: Backend, leader: Partition, request: m.Report) -> m.Done:
-    return await backend.stories.report(leader, request)
+    return await backend.reports.take(leader, request)
 
 
 @on_leader("retry_now", m.RetryNow, Action.CHANGE, audited=True)
@@ -86,7 +81,7 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
     require_level(backend.metadata.view, FeatureLevel(kind.level), kind.feature)
     offset = request.offset
     outcome: Outcome = "not_found"
-    if request.message_id not in await _ids_at(leader, offset):
+    if request.message_id not in await ids_at(leader, offset):
         return m.Changed(NO_REQUEST, outcome)
     if request.action == "retry":
         assert request.group is not None
@@ -104,22 +99,15 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
     return m.Changed(NO_REQUEST, outcome)
 
 
-async def _ids_at(leader: Partition, offset: int) -> tuple[bytes, ...]:
-    """Return the id of the event at an offset, and the original one if it retries a dead letter."""
-    if not (offset < leader.end_offset and leader.is_stored(offset) and leader.may_show(offset)):
-        return ()
-    stored, row, _ = await leader.events.one(offset)
-    return stored.batch.message_id(row), as_published(stored.batch, row)[1].message_id
-
-
 @on_leader("read_results", ReadResults, Action.READ, gated=True)
 async def _results(backend: Backend, leader: Partition, request: ReadResults) -> Results:
-    return await read_results(leader, request.positions, kafka_groups(backend.broker, leader))
+    kafka = kafka_groups(backend.broker, leader)
+    return await read_statuses(backend.stories, leader, request.positions, kafka)
 
 
 @on_leader("tally_tasks", TallyTasks, Action.READ, gated=True)
 async def _tally(backend: Backend, leader: Partition, request: TallyTasks) -> Tallies:
-    return await tally(leader, request, kafka_groups(backend.broker, leader))
+    return await tally(backend.stories, leader, request, kafka_groups(backend.broker, leader))
 
 
 @on_leader("cancel_by_task", m.CancelByTask, Action.CHANGE, audited=True, gated=True)

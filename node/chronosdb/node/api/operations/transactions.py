@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
+from chronosdb.common.json_payload import check_json_text
 from chronosdb.common.reuse import transact_kind
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.resources import on_group, on_session
+from chronosdb.node.api.resources import on_its_group, on_session
 from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.writing.transactions import Inputs
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb, check_verbs
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.limits import MAX_RESULT_BYTES
 
 _VERBS: Final = {
     Action.PUBLISH: frozenset(Verb) - CHANGES,
@@ -31,40 +33,44 @@ def _of_effects(*_: object, effects: list[m.TopicEffects], **__: object) -> tupl
     )
 
 
+def _of_commit(_session: object, request: m.Commit) -> tuple[Permission, ...]:
+    return _of_effects(effects=request.effects)
+
+
 class TransactionOperations(BaseSession):
     """The `Session` methods that commit transactions."""
 
-    @operation(Action.CONSUME, on_group, m.Commit, _of_effects)
-    async def commit(
-        self,
-        topic: str,
-        group: str,
-        partition: int,
-        *,
-        subscription: int | None,
-        since_ms: int,
-        leases: memoryview,
-        token: bytes,
-        effects: list[m.TopicEffects],
-    ) -> m.Committed:
+    @operation(Action.CONSUME, on_its_group, m.Commit, _of_commit)
+    async def commit(self, request: m.Commit) -> m.Committed:
         """Acknowledge deliveries and commit effects atomically, or raise LeaseLost and do neither.
 
         `token` must be unique to the transaction. Repeating it returns the first outcome.
         """
-        self._admit(effects)
-        held = decode_leases(leases)
+        group = request.group
+        since_ms = request.since_ms
+        self._admit(request.effects)
+        self._check_results(request)
+        held = decode_leases(request.leases)
         runs = [(start, stop) for start, stop, _ in held]
-        member = None if subscription is None else self._subscriptions.get(subscription)
-        leader = await self._partition(topic, partition)
+        member = self._subscriptions.get(
+            -1 if request.subscription is None else request.subscription
+        )
+        leader = await self._partition(request.topic, request.partition)
         opened = leader.deliveries.opened_group(group)
-        # That is `Delivery.start(ack=True)`.
-        is_early = member is not None and member.reserves and not effects
-        if opened and member and (member.topic, member.group) == (topic, group):
+        is_early = request.is_early
+        if is_early is None:  # An older client does not say whether this is `start(ack=True)`.
+            is_early = member is not None and member.reserves and not request.effects
+        notes = []
+        if opened and member and (member.topic, member.group) == (request.topic, group):
             member.note_ack(is_like_worker=sum(stop - start for start, stop in runs) == 1)
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, since_ms)
             if is_early:  # Before the ack, so that no story takes that for a success.
                 opened.add_attempts(member, runs, "started")
+            if (is_early or request.results) and opened.is_current(since_ms):
+                notes = await self._backend.reports.notes_of_commit(
+                    leader, opened, member, request, is_early=is_early
+                )
 
         def are_leased() -> bool:
             own = leader.deliveries.opened_group(group)
@@ -75,9 +81,13 @@ class TransactionOperations(BaseSession):
             if member is not None and not is_early:
                 own.add_attempts(member, runs, "succeeded")
             own.transacted(runs)
+            if request.is_early:
+                self._backend.running.follow(leader)
 
-        inputs = Inputs(group, runs, are_leased, settled)
-        return await self._backend.transactions.commit(leader, token, inputs, effects)
+        inputs = Inputs(group, runs, are_leased, settled, notes)
+        return await self._backend.transactions.commit(
+            leader, request.token, inputs, request.effects
+        )
 
     @operation(Action.PUBLISH, on_session, m.Transact, _of_effects)
     async def transact(
@@ -90,6 +100,11 @@ class TransactionOperations(BaseSession):
         return await self._backend.transactions.transact(
             self.principal.name, transaction_id, effects
         )
+
+    def _check_results(self, request: m.Commit) -> None:
+        for text in request.results.values():
+            self._require(m.ReportJobs, "a job's result")
+            check_json_text("a result", text, MAX_RESULT_BYTES)
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
         self._require(m.Transact)

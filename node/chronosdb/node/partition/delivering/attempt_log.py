@@ -1,8 +1,7 @@
 """Records how a group's attempts have ended, for their stories. Delivery never reads this.
 
-A reported failure is a FAILURE record. If the group keeps a history, each attempt also gets a row in an
-ATTEMPTS record, which shares the commit of its ack or its failure. A worker measures the times itself
-if it can. Otherwise those of its lease stand in, and a later report replaces them.
+If the group keeps a history, each attempt gets a row in an ATTEMPTS record, which shares the commit of
+its ack or its failure. A worker measures the times itself if it can. Otherwise those of its lease stand in, and a later report replaces them.
 """
 
 from __future__ import annotations
@@ -15,7 +14,6 @@ from msgspec.structs import astuple
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import PARENT, Member
 from chronosdb.node.partition.stored.attempts import CODES, ENDINGS, NO_DURATION, Row, pack
-from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing.proposals import (
     AllOutcomes,
@@ -23,15 +21,17 @@ from chronosdb.node.partition.writing.proposals import (
     Outcome,
     ignore,
 )
-from chronosdb.raft import FeatureLevel
 from chronosdb.sched import GroupQueue
 from chronosdb.sched.lease import Piece
 from chronosdb.wire.errors import NotLeader, Overloaded
-from chronosdb.wire.messages import Reported, Reporter, WorkerInfo
-from chronosdb.wire.messages.reports import FAILED_OUTCOMES, MAX_DURATION_MS, TIMING
+from chronosdb.wire.messages import Report, Reported, Reporter, WorkerInfo
+from chronosdb.wire.messages.reports import MAX_DURATION_MS, TIMING
 
-#: Takes a group's name and generation, and passes attempts to the partitions that have their events.
-PassReport: TypeAlias = Callable[[str, int, Reporter, Sequence[Reported], Outcome], None]
+#: Takes the kind of request, and a group's name and generation. Passes attempts to the partitions that
+#: have their events.
+PassReport: TypeAlias = Callable[
+    [type[Report], str, int, Reporter, Sequence[Reported], Outcome], None
+]
 _Fields: TypeAlias = tuple[int, int, int, int, int, bool]
 
 _SUCCEEDED: Final = CODES["succeeded"]
@@ -87,35 +87,18 @@ class AttemptLog:
         """Add an acked attempt whose lease and times are unknown."""
         self._add(worker, [(position, attempt, 0, NO_DURATION, _SUCCEEDED, False)])
 
-    def report(
-        self, worker: Reporter, reported: Sequence[Reported], outcome: Outcome, *, is_kept: bool
-    ) -> None:
-        """Record the failures in a worker's report, and all its attempts if a history `is_kept`."""
-        writes = AllOutcomes(outcome)
-        info = WorkerInfo(*astuple(worker))
-        own = [one for one in reported if one.position in self._queue.visible]
-        if is_kept:
-            self._write(info, list(map(_row, own)), writes.add())
-        for one in own:
-            if one.ended_as in FAILED_OUTCOMES:
-                self._fail(info, one, writes.add())
-        if self._pass_on is not None and len(own) < len(reported):
-            moved = [one for one in reported if one.position not in self._queue.visible]
-            self._pass_on(self._name, self._generation, worker, moved, writes.add())
-        writes.seal()
+    def report(self, worker: WorkerInfo, reported: Sequence[Reported], outcome: Outcome) -> None:
+        """Add the attempts of a worker's report."""
+        self._write(worker, list(map(_row, reported)), outcome)
 
-    def _fail(self, worker: WorkerInfo, one: Reported, outcome: Outcome) -> None:
-        host = self._host
-        run = one.position, one.position + 1
-        # An erasure withdraws its events, and removes only the texts that precede it (I25).
-        if host.withdrawn(*run) or not (host.failures.is_enabled() and host.committer.has_space()):
+    def pass_on(
+        self, kind: type[Report], worker: Reporter, moved: Sequence[Reported], outcome: Outcome
+    ) -> None:
+        """Send attempts to the partitions that a split has moved their events to."""
+        if self._pass_on is None:
             outcome(None)
-            return
-        ended_as = one.ended_as if host.committer.feature_level() >= FeatureLevel.V8 else ""
-        details = one.attempt, one.reason or one.ended_as, False, one.error, worker, ended_as
-        host.failures.submit(
-            self._saved, FailureNote(self._name, pack_runs([run]), *details), outcome
-        )
+        else:
+            self._pass_on(kind, self._name, self._generation, worker, moved, outcome)
 
     def _of_lease(self, piece: Piece, ending: str) -> list[_Fields]:
         start, stop, lease = piece
@@ -133,9 +116,10 @@ class AttemptLog:
         visible = self._queue.visible
         if visible.end and (moved := [Row(*row) for row in rows if row[0] not in visible]):
             rows = [row for row in rows if row[0] in visible]
-            if self._pass_on is not None and worker is not None:
-                passed = Reporter(*astuple(worker)), list(map(_reported, moved))
-                self._pass_on(self._name, self._generation, *passed, ignore)
+            if worker is not None:
+                self.pass_on(
+                    Report, Reporter(*astuple(worker)), list(map(_reported, moved)), ignore
+                )
         if rows:
             self._write(worker, rows, ignore)
 

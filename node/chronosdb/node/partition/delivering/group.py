@@ -29,25 +29,35 @@ from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.reasons import HeldLeases, Reason
 from chronosdb.node.partition.delivering.stops import Stops
 from chronosdb.node.partition.reading.group_reader import GroupReader
-from chronosdb.node.partition.stored.records import LoanEnd, LoanEnding, RetryRow, Run, SettleReason
+from chronosdb.node.partition.stored.records import (
+    FailureNote,
+    LoanEnd,
+    LoanEnding,
+    RetryRow,
+    Run,
+    SettleReason,
+    pack_runs,
+    unpack_runs,
+)
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.proposals import AllOutcomes, Outcome, SettleProposal, ignore
+from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal, ignore
 from chronosdb.sched import (
     PERMIT_MS,
     FairQueue,
     GroupQueue,
     KeyLimiter,
     KeyLimits,
+    Lease,
     RetryPolicy,
     RetryRows,
+    RunSet,
     Stage,
 )
 from chronosdb.sched.lease import Piece
 from chronosdb.sched.runs import NO_RUNS
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
-from chronosdb.wire.messages import ErrorTrace, ReleaseCause, Report
-from chronosdb.wire.messages.reports import OUTCOMES
+from chronosdb.wire.messages import ErrorTrace, ReleaseCause
 
 _ARRIVALS: Final = 256
 #: Failed deliveries in one RETRY record.
@@ -57,6 +67,7 @@ _RETRY_ROWS: Final = 4096
 _COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
+_LATER_MAX: Final = 1024
 #: An id that no member has.
 FORMER_HOLDER: Final = 0
 
@@ -128,6 +139,8 @@ class Group:
     _grace: Grace | None = None
     _endings: Endings | None = None
     _attempts: AttemptLog | None = None
+    #: By position: the member and the number of an attempt that an earlier one's report has overtaken.
+    _later: dict[int, tuple[int, int]] | None = None
     #: Its place among the pool's partitions, and the place that it had before its last delivery.
     _turn: int = 0
     _former_turn: int = 0
@@ -309,7 +322,7 @@ class Group:
         A member's nack or renewal can arrive before its report of leases, and must not fail for
         that.
         """
-        if generation and self._is_current(generation):
+        if generation and self.is_current(generation):
             self.grace.resume(member, runs, attempt, stage=stage)
 
     def resumed(self, member: Member) -> None:
@@ -376,7 +389,7 @@ class Group:
         `cause` decides the cost. "unstarted" keeps the attempt number, "interrupted" raises it
         without counting a failure, and "crashed" follows the rules for suspects.
         """
-        if not self._is_current(generation):
+        if not self.is_current(generation):
             return
         if cause != "unstarted":
             self.resume(member, runs, attempt, generation)
@@ -420,7 +433,7 @@ class Group:
         self, member: Member, runs: Sequence[Run], attempt: int, generation: int
     ) -> list[Run]:
         """Record that a member is about to start events, and return those that it may start."""
-        if not self._is_current(generation):
+        if not self.is_current(generation):
             return []
         if self.stops is not None:
             for run in self.stops.within(runs):
@@ -435,7 +448,7 @@ class Group:
         self, member: Member, runs: Sequence[Run], generation: int, *, were_used: bool
     ) -> None:
         """Record that a member has started events under their permits, or gives those up."""
-        if self._is_current(generation) and isinstance(self.queue, FairQueue):
+        if self.is_current(generation) and isinstance(self.queue, FairQueue):
             now = self.host.clock.instant()
             for run in runs:
                 self.queue.end_permits(*run, member.id, now, were_used=were_used)
@@ -449,24 +462,27 @@ class Group:
         *,
         awaited: bool = True,
         timings: bytes | None = b"",
+        note: FailureNote | None = None,
     ) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
         Events that a previous partition leader delivered can be acked too. An ack that is not
-        `awaited` may wait for the partition's next commit. `timings` is as in `Ack`, or None if the
-        history has these attempts already.
+        `awaited` may wait for the partition's next commit. `timings` is as in `Ack`, or None if
+        this is part of a report. A `note` is written in the same record.
         """
         end = self.host.committer.end_position if self.is_recovered else 0
         self.pool.note_finished(member)
-        runs = runs if self._is_current(generation) else ()
+        runs = runs if self.is_current(generation) else ()
         if self.keeps_history and runs and timings is not None and member is not None:
             self._add_acked(runs, member, timings)
+        if self._later and timings is not None:
+            self._note_later_acks(runs, member)
         if self.pass_on is None:
             acked = self._acked(runs, end, member)
         else:
             acked, outcome = self._acked_in_parent(runs, end, member, outcome)
         awaited |= self.rules.awaits_commits
-        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited)
+        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited, note=note)
 
     def _add_acked(self, runs: Sequence[Run], member_id: int, timings: bytes) -> None:
         """Add the attempts that a member acks to the history."""
@@ -477,24 +493,31 @@ class Group:
         pieces = (piece for run in runs for piece in self.leases.leases(*run))
         return [piece for piece in pieces if piece[2].member == member_id]
 
-    def report(self, report: Report, outcome: Outcome) -> None:
-        """Record how attempts have ended, and ack the finished ones that still have their leases."""
-        end = self.host.committer.end_position if self._is_current(report.since_ms) else 0
-        reported = [one for one in report.attempts if one.position < end]
-        writes = AllOutcomes(outcome)
-        self.attempts.report(report.worker, reported, writes.add(), is_kept=self.keeps_history)
-        for one in reported:
-            run = one.position, one.position + 1
-            for *_, lease in self.leases.leases(*run) if one.ended_as in OUTCOMES else ():
-                holder = self.grace.member(lease.member)
-                worker = holder and holder.holder(self.host.partition, one.position)
-                if (
-                    worker
-                    and worker.member == report.worker.member
-                    and lease.attempt == one.attempt
-                ):
-                    self.ack([run], writes.add(), member=lease.member, timings=None)
-        writes.seal()
+    def add_note(self, note: FailureNote, outcome: Outcome, *, awaited: bool = True) -> None:
+        """Log what has become of acked jobs, and call `outcome` when that is committed."""
+        self._settle((), SettleReason.ACKED, outcome, awaited=awaited, note=note)
+
+    def await_later_attempt(self, position: int, lease: Lease) -> None:
+        """Note that an earlier attempt ends a job, so that the ack of `lease` is to outrank that."""
+        member = self.grace.member(lease.member)
+        self._later = self._later or {}
+        self._later[position] = (
+            FORMER_HOLDER if member and member.is_polled else lease.member,
+            lease.attempt,
+        )
+        if len(self._later) > _LATER_MAX:
+            del self._later[next(iter(self._later))]
+
+    def _note_later_acks(self, runs: Sequence[Run], member_id: int | None) -> None:
+        assert self._later is not None
+        acked = RunSet(runs)
+        for position, (holder, attempt) in list(self._later.items()):
+            if holder == member_id and position in acked:
+                del self._later[position]
+                details = attempt, "", False, None, None, "succeeded"
+                self.add_note(
+                    FailureNote(self.name, pack_runs([(position, position + 1)]), *details), ignore
+                )
 
     def _acked_in_parent(
         self, runs: Sequence[Run], end: int, member: int | None, outcome: Outcome
@@ -511,7 +534,7 @@ class Group:
 
     def ack_moved(self, runs: Sequence[Run], generation: int, outcome: Outcome) -> None:
         """Ack events that a split has moved here, for a worker that has them from the parent."""
-        runs = runs if self._is_current(generation) else ()
+        runs = runs if self.is_current(generation) else ()
         fired = self.host.committer.end_position
         leases = (piece for run in runs for piece in self.queue.leases(*run))
         lent = [(start, stop) for start, stop, lease in leases if lease.member == PARENT]
@@ -534,7 +557,7 @@ class Group:
 
         If so, the leases are extended, so that none expires while a transaction is written.
         """
-        if not self._is_current(generation):
+        if not self.is_current(generation):
             return False
         now = self.host.clock.instant()
         deadline_ms = now.monotonic_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
@@ -602,7 +625,7 @@ class Group:
             LeaseLost: the member no longer holds the lease.
             Overloaded: the log is sealed for a split, so a dead letter could not be settled.
         """
-        if not self._is_current(generation):
+        if not self.is_current(generation):
             raise _lease_lost(position, attempt)
         if self.host.committer.is_sealed:
             raise Overloaded("the topic is being split; try again")
@@ -643,7 +666,7 @@ class Group:
             LeaseLost: the member holds none of the leases, or the partition now belongs to another
                 member and no handler has `started` on the events.
         """
-        if not self._is_current(generation):
+        if not self.is_current(generation):
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         monotonic_ms = self.host.clock.monotonic_ms()
         if started:
@@ -679,7 +702,7 @@ class Group:
             callback = outcome if first + _RETRY_ROWS >= len(rows) else ignore
             self.host.committer.submit(proposals.retry(self.name, self.saved, chunk, callback))
 
-    def _is_current(self, generation: int) -> bool:
+    def is_current(self, generation: int) -> bool:
         """Tell whether a request is for the group's present deliveries. 0 always passes."""
         return generation in {0, self.generation}
 
@@ -704,19 +727,33 @@ class Group:
         return acked
 
     def _settle(
-        self, runs: Sequence[Run], reason: SettleReason, outcome: Outcome, *, awaited: bool = True
+        self,
+        runs: Sequence[Run],
+        reason: SettleReason,
+        outcome: Outcome,
+        *,
+        awaited: bool = True,
+        note: FailureNote | None = None,
     ) -> None:
         """Have positions logged in a SETTLE record, and call `outcome` when that is committed.
 
         They join the group's queued proposal for this reason, if that can still take more.
         """
+        committer = self.host.committer
+        if not awaited and committer.watcher is not None:
+            awaited = committer.watcher.awaits(runs if note is None else unpack_runs(note.runs))
         proposal = self.settling.get(reason)
-        if proposal is None or not proposal.open:
+        if proposal is None or not proposal.open or (note and not proposal.has_room_for(note)):
             proposal = SettleProposal(self.name, self.saved, reason, self._commit)
-            self.host.committer.submit(proposal, awaited=awaited)
+            if note is not None:  # Before `submit`, which counts the proposal's size.
+                proposal.add_note(note)
+            committer.submit(proposal, awaited=awaited)
             self.settling[reason] = proposal
-        elif awaited:
-            self.host.committer.hurry()
+        else:
+            if note is not None:
+                proposal.add_note(note)
+            if awaited:
+                committer.hurry()
         proposal.add(runs, outcome)
 
     def _commit(self, runs: Iterable[Run]) -> None:

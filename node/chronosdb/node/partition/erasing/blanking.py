@@ -247,7 +247,7 @@ def _with_batch(part: Record, changed: Callable[[EventBatch, Int64s], bytes]) ->
 
 
 def _without_text(note: records.FailureNote) -> bytes | None:
-    """Encode a failure with spaces in place of its texts, which may quote its event.
+    """Encode a failure with spaces in place of its texts and result, which may quote its event.
 
     Return None for a failure that covers several events, because only the node writes such a text.
     """
@@ -259,6 +259,5 @@ def _without_text(note: records.FailureNote) -> bytes | None:
         return " " * len(text.encode())
 
     error = note.error and ErrorTrace(*map(spaces, astuple(note.error)))
-    return msgspec.msgpack.encode(
-        replace(note, reason=spaces(note.reason), error=error).stored_fields
-    )
+    blanked = replace(note, reason=spaces(note.reason), error=error, result=spaces(note.result))
+    return msgspec.msgpack.encode(blanked.stored_fields)

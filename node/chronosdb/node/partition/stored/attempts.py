@@ -26,10 +26,15 @@ ENDINGS: Final = (
     "unreported",
     "silent",
     "evicted",
+    # These need feature level 9.
+    "ignored",
+    "cancelled",
+    "terminated",
+    "expired",
 )
 CODES: Final = {name: code for code, name in enumerate(ENDINGS)}
-#: From this code on, an ending is the reason for a repeat.
-FIRST_REASON: Final = CODES["nacked"]
+#: The codes of the reasons for a repeat.
+REASONS: Final = range(CODES["nacked"], CODES["evicted"] + 1)
 NO_DURATION: Final = 2**32 - 1
 ROW: Final = struct.Struct("<qHqIB?")
 

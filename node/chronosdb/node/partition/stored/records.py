@@ -21,7 +21,7 @@ ENQUEUE  15   effects for other partitions, see relay_records.py
 RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
 WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present or future
-FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker, outcome]
+FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker, …]
 ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
 KEEP     23   the positions that a compaction kept, see keep.py
 START    24   i64 position: the fired events before it are deleted
@@ -141,8 +141,15 @@ class Settle(msgspec.Struct, frozen=True, array_like=True):
         return unpack_runs(self.runs)
 
 
+#: The most that a note takes besides its runs, its texts and its worker.
+_NOTE_BYTES: Final = 320
+
+
 class FailureNote(msgspec.Struct, frozen=True, array_like=True):
-    """The body of a FAILURE record: why an attempt at some events failed, and on which member."""
+    """The body of a FAILURE record: why an attempt at some events failed, and on which member.
+
+    With an `outcome`, it says what has become of acked jobs, which need not have failed.
+    """
 
     group: str
     runs: bytes
@@ -151,14 +158,26 @@ class FailureNote(msgspec.Struct, frozen=True, array_like=True):
     counts: bool
     error: ErrorTrace | None
     worker: WorkerInfo | None
-    #: "failed" or "retried" if the worker has reported this with an ack. Needs feature level 8.
+    #: A job status. "failed" and "retried" need feature level 8, and all others level 9.
     outcome: str = ""
+    #: The JSON result of one job that has succeeded. Needs feature level 9.
+    result: str = ""
+
+    @property
+    def nbytes(self) -> int:
+        """An upper bound on the size of its record."""
+        error = self.error or ErrorTrace()
+        texts = self.reason, self.result, *msgspec.structs.astuple(error)
+        sizes = (len(text) if text.isascii() else len(text.encode()) for text in texts)
+        return (
+            (_NOTE_BYTES if self.worker is None else 8 * _NOTE_BYTES) + len(self.runs) + sum(sizes)
+        )
 
     @property
     def stored_fields(self) -> tuple[object, ...]:
         """The fields to encode. An erasure must encode an older record at its own length."""
         fields = msgspec.structs.astuple(self)
-        return fields if self.outcome else fields[:-1]
+        return fields if self.result else fields[:-1] if self.outcome else fields[:-2]
 
 
 class Erasure(msgspec.Struct, frozen=True, array_like=True):

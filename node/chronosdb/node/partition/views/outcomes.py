@@ -4,24 +4,30 @@ An ack adds nothing here. A settled position without a row was acked, unless its
 
 A row marks a run of positions inside one *block*, and its key starts with the run's last position.
 One short scan therefore finds all rows of a position, however long the log is. A row counts only if
-it was written after its group was last created or reset.
+its group has not been reset to that position, or to an earlier one, since the row was written.
 
 The attempts of a group that keeps a history have rows of the same kind, under a prefix of their own.
+So do the notes on acked jobs that have not failed, so that a search for failures need not read them.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import msgspec
 
 from chronosdb.node.partition.stored import attempts, records
-from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.stored.view import Changes, Cut, View
-from chronosdb.sched import RunSet
+from chronosdb.node.partition.views.early_acks import EarlyAcks, Runner
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.views.resets import Resets
+from chronosdb.sched import RunSet, Visible
 from chronosdb.wal import KeyValue, Record
+from chronosdb.wire.choices import JobStatus
 
 #: The attempts, and the failed ones, that are kept per event and group.
 FAILURES_KEPT: Final = 10
@@ -31,18 +37,38 @@ _HEAD: Final = b"head"
 _ROWS: Final = b"row:"
 #: As long as `_ROWS`. The key has one more byte before the name: where the run begins in its block.
 _ATTEMPT_ROWS: Final = b"try:"
+_JOB_ROWS: Final = b"job:"
 #: A run's last position and the row's tag, followed by the group's name.
 _KEY: Final = struct.Struct(">QB")
+_TAG_AT: Final = len(_ROWS) + _KEY.size - 1
 #: The run's first position, and the LSN of its record.
 _VALUE: Final = struct.Struct("<qq")
 #: A stop's row goes on with the log time of its request, and then the name of its user.
 _STOP: Final = struct.Struct("<q")
+#: The row of a note goes on with its attempt and its log time, unless a version before 0.12.0 wrote it.
+_NOTE: Final = struct.Struct("<Hq")
 #: Tags from this on are failures, and lower ones the reason of a SETTLE record. The first `FAILURES_KEPT`
 #: attempts have a tag each. Later attempts reuse another `FAILURES_KEPT` tags in rotation.
 _FAILURE_TAG: Final = 16
-#: The failure that a worker has reported with its ack.
-_OUTCOME_TAGS: Final = {"failed": 48, "retried": 49}
-_OUTCOMES: Final = {tag: outcome for outcome, tag in _OUTCOME_TAGS.items()}
+#: The status that a note gives an acked job. The tags from `_JOB_TAG` on are no failures.
+_JOB_TAG: Final = 160
+_RESULT_TAG: Final = 176
+_OUTCOMES: Final[dict[int, JobStatus]] = {
+    48: "failed",
+    49: "retried",
+    50: "lost",
+    51: "terminated",
+    160: "unknown",
+    161: "running",
+    162: "succeeded",
+    163: "ignored",
+    164: "cancelled",
+    165: "expired",
+    _RESULT_TAG: "succeeded",
+}
+_OUTCOME_TAGS: Final[dict[str, int]] = {one: tag for tag, one in reversed(_OUTCOMES.items())}
+#: A job without a row of one of these tags has neither failed nor been lost.
+_FAILED_TAGS: Final = frozenset({SettleReason.DEAD_LETTERED, 48, 50, 51})
 #: Tags from this on are attempts, numbered as failures are: with the times of their leases, and with
 #: exact times. The last tag is an ack that has come before its job.
 _ATTEMPT_TAG: Final = 64
@@ -73,13 +99,29 @@ class Mark(NamedTuple):
         return _FAILURE_TAG <= self.tag < _ATTEMPT_TAG
 
     @property
-    def outcome(self) -> str | None:
-        """The outcome that a worker has reported, if this marks such a failure."""
+    def outcome(self) -> JobStatus | None:
+        """The status that a note has given the job, if this marks such a note."""
         return _OUTCOMES.get(self.tag)
 
     @property
+    def has_result(self) -> bool:
+        return self.tag == _RESULT_TAG
+
+    @property
+    def noted(self) -> tuple[int, int]:
+        """The attempt and the log time of a note, or zeros if they are not known."""
+        is_known = self.tag >= _FAILURE_TAG and self.detail
+        return _NOTE.unpack(self.detail) if is_known else (0, 0)
+
+    @property
     def is_attempt(self) -> bool:
-        return self.tag >= _ATTEMPT_TAG
+        return _ATTEMPT_TAG <= self.tag < _JOB_TAG
+
+    def is_of(self, note: records.FailureNote) -> bool:
+        """Tell whether this marks `note`, which is one of those in its record."""
+        runs = records.unpack_runs(note.runs)
+        covers = any(start <= self.start < stop for start, stop in runs)
+        return covers and note.group == self.group and _tag_of(note) == self.tag
 
     @property
     def is_early_ack(self) -> bool:
@@ -97,6 +139,9 @@ def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     created_at: dict[str, tuple[int, int]]
     withdrawn: bytes
+    #: A version before 0.12.0 leaves these out.
+    resets: dict[str, tuple[list[tuple[int, int]], bytes]] = {}
+    early: list[tuple[str, Runner, bytes]] = []
 
 
 _decode_head: Final = msgspec.msgpack.Decoder(_Head).decode
@@ -117,10 +162,15 @@ class Outcomes(View):
         self.known_from = 0
         #: The LSN and first position of each group's GROUP record, unless retention deleted it.
         self._created_at: dict[str, tuple[int, int]] = {}
+        #: Only for the groups that have been reset.
+        self._resets: dict[str, Resets] = {}
+        self.early = EarlyAcks()
         self._is_head_changed = False
         #: Rows by block: applied since the last checkpoint began, and being written by that one.
         self._fresh: dict[int, dict[bytes, bytes]] = {}
         self._writing: dict[int, dict[bytes, bytes]] = {}
+        #: Those of these blocks that have a row of the `_FAILED_TAGS`.
+        self._failed_blocks: set[int] = set()
         self._trimmed = 0
 
     def load(self, _lsn: int, /) -> None:
@@ -128,6 +178,10 @@ class Outcomes(View):
             head = _decode_head(raw)
             self._created_at = head.created_at
             self.withdrawn = RunSet(records.unpack_runs(head.withdrawn))
+            for name, (starts, skipped) in head.resets.items():
+                self._resets[name] = Resets(starts, RunSet(records.unpack_runs(skipped)))
+            for name, runner, runs in head.early:
+                self.early.add(name, runner, records.unpack_runs(runs))
 
     def begin_at(self, position: int, lsn: int, groups: Iterable[str]) -> None:
         """Continue from a checkpoint of an earlier version, at `position` and `lsn`."""
@@ -135,20 +189,32 @@ class Outcomes(View):
         self._is_head_changed = True
         self._created_at = dict.fromkeys(groups, (lsn, 0))
 
-    def begin_group(self, body: records.Group, lsn: int) -> None:
-        """Apply a GROUP record."""
+    def begin_group(self, body: records.Group, lsn: int, former: GroupState | None) -> None:
+        """Apply a GROUP record. `former` is the group that it resets or deletes."""
+        name = body.group
         self._is_head_changed = True
+        self.early.drop_from(name, body.start)
+        resets = self._resets.pop(name, None)
+        created_at = self._created_at.pop(name, (0, 0))
         if body.start == records.ENDED:
-            self._created_at.pop(body.group, None)
-        else:
-            self._created_at[body.group] = lsn, body.start
+            return
+        self._created_at[name] = lsn, body.start
+        if former is not None:
+            resets = resets or Resets.of_new_group(*created_at)
+            if resets.add(lsn, body.start, former):
+                self._resets[name] = resets
+
+    def step_over(self, visible: Visible) -> None:
+        """Give up the running jobs that are not `visible`."""
+        self.early.keep(visible)
+        self._is_head_changed = True
 
     def apply(self, record: Record, first: int) -> None:
         """Apply a WITHDRAW, FAILURE or ATTEMPTS record; see `mark` for `first`."""
         if record.kind == records.Kind.WITHDRAW:
             self.withdraw(record)
         elif record.kind == records.Kind.FAILURE:
-            self.fail(record, first)
+            self.fail(record, first, record.lsn)
         else:
             self.note_attempts(record, first)
 
@@ -158,18 +224,20 @@ class Outcomes(View):
         for run in records.unpack_runs(record.body):
             self.withdrawn.add(*run)
 
-    def fail(self, record: Record, first: int) -> None:
-        """Apply a FAILURE record; see `mark` for `first`."""
+    def fail(self, record: Record, first: int, lsn: int) -> None:
+        """Apply a FAILURE record, which is or is part of the one at `lsn`; see `mark` for `first`."""
         note = records.read_failure(record)
-        tag = _FAILURE_TAG + note.attempt % FAILURES_KEPT
         runs = records.unpack_runs(note.runs)
-        if note.outcome:
-            tag = _OUTCOME_TAGS[note.outcome]
-        elif note.attempt > FAILURES_KEPT:
-            # These rows replace each other, so none may also hold another event's failure.
-            tag += FAILURES_KEPT
+        if note.outcome == "running" and note.worker is not None:
+            self.early.add(note.group, Runner(note.worker, note.attempt), runs)
+            self._is_head_changed = True
+        elif note.outcome and self.early.end(note.group, note.worker, note.attempt, runs):
+            self._is_head_changed = True
+        if note.outcome or note.attempt > FAILURES_KEPT:
+            # These rows replace each other, so none may also hold another event's note.
             runs = [(at, at + 1) for run in runs for at in range(*run)]
-        self.mark(note.group, runs, tag, record.lsn, first)
+        detail = _NOTE.pack(note.attempt, record.ts_ms)
+        self.mark(note.group, runs, _tag_of(note), lsn, first, detail=detail)
 
     def note_attempts(self, record: Record, first: int) -> None:
         """Apply an ATTEMPTS record; see `mark` for `first`."""
@@ -212,48 +280,87 @@ class Outcomes(View):
     ) -> None:
         """Add rows for `runs`. The positions below `first` are deleted, and need none."""
         name = group.encode()
+        prefix = _ROWS if tag < _JOB_TAG else _JOB_ROWS
         for start, stop in runs:
             at = max(start, first)
             while at < stop:
                 block = at // BLOCK
                 end = min(stop, (block + 1) * BLOCK)
-                key = _ROWS + _KEY.pack(end - 1, tag) + name
+                key = prefix + _KEY.pack(end - 1, tag) + name
                 self._fresh.setdefault(block, {})[key] = _VALUE.pack(at, lsn) + detail
+                if tag in _FAILED_TAGS:
+                    self._failed_blocks.add(block)
                 at = end
 
     def start_of(self, group: str) -> int:
         """Return the position at which a group began, or 0 if its GROUP record is deleted."""
         return self._created_at.get(group, (0, 0))[1]
 
+    def is_skipped(self, group: str, position: int) -> bool:
+        """Tell whether a group was created or moved beyond a position that it had not settled."""
+        resets = self._resets.get(group)
+        return position < self.start_of(group) if resets is None else position in resets.skipped
+
     def marks(
-        self, start: int, stop: int, *, of_all: bool = False, with_attempts: bool = False
+        self, start: int, stop: int, *, of_all: bool = False, for_stories: bool = False
     ) -> list[Mark]:
         """Return how the positions `[start, stop)` failed or were settled without an ack.
 
         The oldest mark comes first. Marks from before a group's last reset are left out, unless
-        `of_all` is set.
+        `of_all` is set. With `for_stories`, those count that no reset has undone, and so do the
+        marks of attempts and of all notes.
         """
         blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
-        rows = dict(self._store.scan(_row_key(start), _row_key(blocks.stop * BLOCK)))
-        if with_attempts:
-            bounds = _row_key(start, _ATTEMPT_ROWS), _row_key(blocks.stop * BLOCK, _ATTEMPT_ROWS)
+        rows: dict[bytes, bytes] = {}
+        for prefix in (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if for_stories else (_ROWS,):
+            bounds = _row_key(start, prefix), _row_key(blocks.stop * BLOCK, prefix)
             rows.update(self._store.scan(*bounds))
         for block in blocks:
             rows |= self._writing.get(block, {}) | self._fresh.get(block, {})
         found = []
+        begin = _KEY.pack(start, 0)
         for key, value in rows.items():
-            (last, tag) = _KEY.unpack_from(key, len(_ROWS))
-            (first, lsn) = _VALUE.unpack_from(value)
-            is_attempt = tag >= _ATTEMPT_TAG
-            group = key[len(_ROWS) + _KEY.size + is_attempt :].decode()
-            if (
-                first < stop
-                and (with_attempts or not is_attempt)
-                and start <= last
-                and (of_all or lsn >= self._created_at.get(group, (0, 0))[0])
-            ):
-                found.append(Mark(group, first, last + 1, tag, lsn, value[_VALUE.size :]))
+            is_before = key[len(_ROWS) :] < begin
+            if is_before or _VALUE.unpack_from(value)[0] >= stop:
+                continue
+            mark = _decode_mark(key, value)
+            if mark.tag >= _ATTEMPT_TAG and not for_stories:
+                continue
+            if of_all or mark.lsn >= self._created_at.get(mark.group, (0, 0))[0]:
+                found.append(mark)
+            elif for_stories and (resets := self._resets.get(mark.group)):
+                end = min(mark.stop, resets.undone_from(mark.lsn))
+                found += [mark._replace(stop=end)] if max(start, mark.start) < end else []
         return sorted(found, key=lambda mark: mark.lsn)
+
+    def maybe_failed(
+        self, group: str | None, start: int, stop: int, limit: int
+    ) -> tuple[RunSet, int]:
+        """Return the positions from `start` on whose jobs may have failed, in a group or in any.
+
+        The search reads about `limit` rows, so the position at which it has stopped follows them.
+        """
+        saved = list(islice(self._store.scan(_row_key(start), _row_key(stop + BLOCK)), limit))
+        if len(saved) == limit:
+            # Further rows may begin anywhere in this row's block.
+            reached = _decode_mark(*saved[-1]).start // BLOCK * BLOCK
+            stop = min(stop, max(reached, (start // BLOCK + 1) * BLOCK))
+            if reached <= start:
+                saved = list(self._store.scan(_row_key(start), _row_key(stop + -stop % BLOCK)))
+        found = RunSet()
+        for key, value in chain(saved, self._unsaved_rows(start, stop)):
+            if key[_TAG_AT] in _FAILED_TAGS:
+                mark = _decode_mark(key, value)
+                if group in {None, mark.group} and mark.start < stop and start < mark.stop:
+                    found.add(max(start, mark.start), min(stop, mark.stop))
+        return found, stop
+
+    def _unsaved_rows(self, start: int, stop: int) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows in memory of those blocks in a range that have failed or lost jobs."""
+        for block in sorted(self._failed_blocks):
+            if start // BLOCK <= block <= stop // BLOCK:
+                yield from self._writing.get(block, {}).items()
+                yield from self._fresh.get(block, {}).items()
 
     @property
     def unsaved(self) -> int:
@@ -266,18 +373,36 @@ class Outcomes(View):
         first = cut.first_position
         self._writing, self._fresh = self._fresh, {}
         parts = list(self._writing.values())
+        self._is_head_changed |= self.early.drop_before(first)
         if self.withdrawn.remove(0, first) or self._is_head_changed:
-            head = _Head(self._created_at, self.withdrawn.edges().tobytes())
+            resets = {name: one.saved_from(first) for name, one in self._resets.items()}
+            withdrawn = self.withdrawn.edges().tobytes()
+            head = _Head(self._created_at, withdrawn, resets, self.early.saved())
             parts.append({_HEAD: msgspec.msgpack.encode(head)})
         self._is_head_changed = False
         trimmed, self._trimmed = self._trimmed, first
-        prefixes = (_ROWS, _ATTEMPT_ROWS) if first > trimmed else ()
+        prefixes = (_ROWS, _ATTEMPT_ROWS, _JOB_ROWS) if first > trimmed else ()
         stale = [(prefix, _row_key(first, prefix)) for prefix in prefixes]
         return Changes((row for part in parts for row in part.items()), stale=stale)
 
     def end_checkpoint(self) -> None:
         """Free the rows that the checkpoint has saved."""
         self._writing = {}
+        self._failed_blocks &= self._fresh.keys()
+
+
+def _tag_of(note: records.FailureNote) -> int:
+    if note.outcome:
+        return _RESULT_TAG if note.result else _OUTCOME_TAGS[note.outcome]
+    is_late = note.attempt > FAILURES_KEPT
+    return _FAILURE_TAG + note.attempt % FAILURES_KEPT + is_late * FAILURES_KEPT
+
+
+def _decode_mark(key: bytes, value: bytes) -> Mark:
+    last, tag = _KEY.unpack_from(key, len(_ROWS))
+    first, lsn = _VALUE.unpack_from(value)
+    group = key[_TAG_AT + 1 + key.startswith(_ATTEMPT_ROWS) :].decode()
+    return Mark(group, first, last + 1, tag, lsn, value[_VALUE.size :])
 
 
 def _row_key(position: int, prefix: bytes = _ROWS) -> bytes:

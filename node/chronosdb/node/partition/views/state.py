@@ -307,10 +307,18 @@ class PartitionState:
         elif record.kind == Kind.KEEP:
             self.kept.apply(record)
         elif record.kind == Kind.ATOMIC:
-            for part in records.parts(record):
-                self._apply_body(part, value, ids)
+            self._apply_parts(record, value, ids)
         else:
             self._apply_change(record)
+
+    def _apply_parts(
+        self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
+    ) -> None:
+        for part in records.parts(record):
+            if part.kind == Kind.FAILURE:  # Its mark must lead to a record that can be read.
+                self.outcomes.fail(part, self.trimmed_position, record.lsn)
+            else:
+                self._apply_body(part, value, ids)
 
     def _apply_to_groups(self, record: Record) -> None:
         """Apply a log record that changes the state of consumer groups.
@@ -332,7 +340,7 @@ class PartitionState:
                 self.groups.change_loans(records.read_loans(record))
             case Kind.GROUP:
                 change = records.read_group(record)
-                self.outcomes.begin_group(change, record.lsn)
+                self.outcomes.begin_group(change, record.lsn, self.groups.get(change.group))
                 self.groups.apply(change, record.ts_ms)
             case Kind.GROUPS:
                 self.groups.restore(records.read_groups(record))
@@ -373,6 +381,8 @@ class PartitionState:
         self.index.on_change()
         for group in self.groups.values() if hidden.positions else ():
             group.step_over(self.hidden.visible)
+        if hidden.positions and self.outcomes.early:
+            self.outcomes.step_over(self.hidden.visible)
 
     def _apply_to_transactions(self, record: Record) -> None:
         if record.kind in {Kind.PRODUCERS, Kind.HOLD}:

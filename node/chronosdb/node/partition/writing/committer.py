@@ -18,13 +18,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
 from chronosdb.common.advice import SEE_STATUS
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.reader import Fired, Stored
+from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
@@ -121,6 +122,16 @@ class CommitOptions:
         return self.fsync_interval_ms if self.fsync == "periodic" else None
 
 
+class Watcher(Protocol):
+    """Follows a partition's records, on behalf of clients that wait for jobs to end."""
+
+    def applied(self, record: Record) -> None:
+        """Take a record that has just been applied."""
+
+    def awaits(self, runs: Sequence[Run]) -> bool:
+        """Tell whether a client waits for one of some positions, so that its ack must not linger."""
+
+
 class Committer:
     """Writes one partition's log."""
 
@@ -162,6 +173,7 @@ class Committer:
         "listeners",
         "on_fired",
         "stamper",
+        "watcher",
     )
 
     def __init__(
@@ -241,6 +253,7 @@ class Committer:
         self.early_ack_lsn = 0  #: The end of the last record acknowledged with `acks=leader`.
         #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
+        self.watcher: Watcher | None = None
 
     def review_time(self) -> None:
         """Write a CLOCK record now if the log's time is ahead of the clock; see `_must_correct`.
@@ -355,6 +368,11 @@ class Committer:
     def is_writing(self) -> bool:
         """Whether a write group is in progress; one may still be finishing after a pause."""
         return self._cycle.phase not in AT_REST
+
+    @property
+    def has_unanswered(self) -> bool:
+        """Whether any proposal is queued or being written."""
+        return bool(self._answers.owed)
 
     def activity(self) -> tuple[Phase, float]:
         """Return the phase, and the age in seconds of the present write group or deletion."""
@@ -795,6 +813,8 @@ class Committer:
                 self._events.cached.remember(value, len(record.body))
             self._state.apply(record, value, ids)
             self._counters.committed(record, self._state.hidden.visible)
+            if self.watcher is not None:
+                self.watcher.applied(record)
         self._state.timers.place()
         self._checkpointer.changed(has_ids=bool(group.published))
         self.end_offset = self._log.next_offset

@@ -130,6 +130,8 @@ class Counters:
     missing_members: int = 0
     #: Failures that used an attempt, the last one included. Needs feature level 2.
     failed: int = 0
+    #: Acked jobs by the status that a record has given them. A plain ack is not counted.
+    noted: Counter[str] = field(default_factory=Counter)
     #: Events carried forward by retention.
     carried: int = 0
     #: Bytes of deleted segments.
@@ -157,8 +159,12 @@ class Counters:
                 )
             case Kind.RETRY:
                 self.retried += len(records.read_retries(record).positions) // 8
-            case Kind.FAILURE if (note := records.read_failure(record)).counts or note.error:
-                self.failed += sum(stop - start for start, stop in records.unpack_runs(note.runs))
+            case Kind.FAILURE:
+                note = records.read_failure(record)
+                count = sum(stop - start for start, stop in records.unpack_runs(note.runs))
+                self.failed += count if note.counts or note.error else 0
+                if note.outcome:
+                    self.noted[note.outcome] += count
             case Kind.CARRY:
                 self.carried += Carry(record).count
             case Kind.CANCEL:

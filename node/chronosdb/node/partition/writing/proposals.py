@@ -39,7 +39,7 @@ from chronosdb.wire.single import SingleEvent, join_events
 _OVERHEAD: Final = 128
 #: A SETTLE record takes more acks until it has this many runs and callbacks.
 _JOINED_RUNS: Final = 4096
-#: An ATTEMPTS record does so until it has this size. A story reads all of it.
+#: Attempts and notes join a record until it has this size. A story reads all of it.
 _JOINED_BYTES: Final = 16 * 1024
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
@@ -294,6 +294,7 @@ class PublishProposal:
 class SettleProposal:
     """A request to record a consumer group's acks. Further acks can join it while it is queued.
 
+    Notes on how the jobs have ended share its record, so that no ack is seen without them (I45).
     It has no effect if the group is reset or deleted first.
     """
 
@@ -314,17 +315,29 @@ class SettleProposal:
         self._state = state
         self._reason = reason
         self._runs: list[Run] = []
+        self._notes: tuple[records.FailureNote, ...] = ()
+        self._note_bytes = 0
         self._outcomes: list[Outcome] = []
         self._decided = False
 
     @property
     def nbytes(self) -> int:
-        return _OVERHEAD + 16 * len(self._runs)
+        return _OVERHEAD + 16 * len(self._runs) + self._note_bytes
 
     @property
     def open(self) -> bool:
         """Whether more acks can join this request: it is neither full nor being written yet."""
-        return not self._decided and len(self._runs) + len(self._outcomes) < _JOINED_RUNS
+        is_small = len(self._runs) + len(self._outcomes) < _JOINED_RUNS
+        return not self._decided and is_small and self._note_bytes < _JOINED_BYTES
+
+    def has_room_for(self, note: records.FailureNote) -> bool:
+        """Tell whether a note can join this request. A large one needs a request of its own."""
+        return self._note_bytes + note.nbytes < _JOINED_BYTES
+
+    def add_note(self, note: records.FailureNote) -> None:
+        """Add a note to the record. This needs feature level 9."""
+        self._notes += (note,)
+        self._note_bytes += note.nbytes
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
         """Add more acknowledged ranges of events to this queued proposal.
@@ -344,9 +357,15 @@ class SettleProposal:
         self._decided = True
         if len(self._runs) > 1:
             self._runs = list(iter(RunSet(self._runs)))
-        if not self._runs or not staging.is_current(self._group, self._state):
+        if not (self._runs or self._notes) or not staging.is_current(self._group, self._state):
             return None
-        return records.settle(self._group, self._reason, self._runs, staging.now_ms, staging.epoch)
+        settle = records.settle(
+            self._group, self._reason, self._runs, staging.now_ms, staging.epoch
+        )
+        if not self._notes:
+            return settle
+        notes = [records.failure(note, staging.now_ms, staging.epoch) for note in self._notes]
+        return records.atomic([*notes, settle] if self._runs else notes)
 
     def committed(self) -> None:
         if self._on_committed is not None:
@@ -363,6 +382,7 @@ class SettleProposal:
         # Break a cycle: the callbacks refer to the group, which keeps its last proposal.
         self._outcomes.clear()
         self._on_committed = None
+        self._notes = ()
 
 
 class AttemptsProposal:
@@ -484,8 +504,7 @@ def failure(state: GroupState, note: records.FailureNote, outcome: Outcome) -> W
             return None
         return records.failure(note, staging.now_ms, staging.epoch)
 
-    text = len(note.reason) + (len(note.error.traceback) if note.error else 0)
-    return WriteProposal(draft, outcome, 4 * _OVERHEAD + len(note.runs) + text, True)
+    return WriteProposal(draft, outcome, note.nbytes, True)
 
 
 def withdraw(

@@ -12,7 +12,7 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from typing_extensions import override
 
 from chronosdb.node.partition.stored import records, relay_records
-from chronosdb.node.partition.stored.records import Run, SettleReason
+from chronosdb.node.partition.stored.records import FailureNote, Run, SettleReason
 from chronosdb.node.partition.stored.relay_records import (
     NO_SERIAL,
     Entry,
@@ -53,6 +53,8 @@ class Inputs:
     are_leased: Callable[[], bool]
     #: Ends the leases. Called before the next write group is prepared.
     settled: Callable[[], None]
+    #: The jobs' results, or the fact that they are only about to start.
+    notes: Sequence[FailureNote] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +152,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         self._reads: Reads = {}
         # Without effects this is just an ack. A full disk must accept it, because acks let space be
         # freed.
-        self.sheddable = bool(transaction.effects)
+        notes = transaction.inputs.notes if transaction.inputs else ()
+        self.sheddable = bool(transaction.effects) or any(note.result for note in notes)
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
         self._local = effects.get(here)
         self._remote = [
@@ -160,6 +163,7 @@ class CommitProposal(_EffectsProposal[CommitResult]):
             for entry in entries_of(target, some, record_bytes)
         ]
         self.nbytes = _OVERHEAD + sum(len(some.batch.blob) for some in effects.values())
+        self.nbytes += sum(note.nbytes for note in notes)
 
     def decide(self, staging: Staging) -> Draft | None:
         request_id = self._transaction.request_id
@@ -182,12 +186,12 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         if self._local is not None:
             plan, letters = self._plan(staging, self._local, self._reads, request_id)
             outgoing = outgoing + letters
-        loans = [] if inputs is None else _end_loans(staging, inputs)
+        with_ack = [] if inputs is None else _with_ack(staging, inputs)
         ack_bytes = 0 if inputs is None else 16 * len(inputs.runs)
-        ack_bytes += sum(part.nbytes for part in loans)
+        ack_bytes += sum(part.nbytes for part in with_ack)
         parts = self._stage(staging, plan, outgoing, self._record_bytes - ack_bytes)
         if inputs is not None:
-            parts += [_acknowledge(staging, inputs), *loans]
+            parts += [_acknowledge(staging, inputs), *with_ack]
         committed_ms = max(staging.now_ms, _FENCED + 1)
         self._result = CommitResult(committed_ms, duplicate=False)
         return records.atomic([*parts, staging.store_result(request_id, committed_ms)])
@@ -270,12 +274,14 @@ def _acknowledge(staging: Staging, inputs: Inputs) -> Draft:
     )
 
 
-def _end_loans(staging: Staging, inputs: Inputs) -> list[Draft]:
-    """Return the record that acks those inputs which a split has moved away, if there are any."""
+def _with_ack(staging: Staging, inputs: Inputs) -> list[Draft]:
+    """Return the inputs' notes, and the record that acks those which a split has moved away."""
+    when = staging.now_ms, staging.epoch
+    parts = [records.failure(note, *when) for note in inputs.notes]
     loans = staging.state.groups[inputs.group].loans
-    if loans is None or not (ends := loans.acks(inputs.runs)):
-        return []
-    return [records.loans(records.LoanChange(inputs.group, ends), staging.now_ms, staging.epoch)]
+    if loans is not None and (ends := loans.acks(inputs.runs)):
+        parts.append(records.loans(records.LoanChange(inputs.group, ends), *when))
+    return parts
 
 
 def _lease_lost(window_ms: int) -> LeaseLost:

@@ -1,0 +1,66 @@
+"""Operations that wait for a job's end."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from chronosdb.node.api.access import Action, Kind
+from chronosdb.node.api.base_session import BaseSession, Done
+from chronosdb.node.api.operation import client_error, operation
+from chronosdb.node.api.resources import on_its_topic, on_session
+from chronosdb.node.peers.task_messages import WatchEnd
+from chronosdb.wal import WalError
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import AuthError, ChronosError, Overloaded, Timeout
+
+# Front ends may not import `peers`.
+__all__ = ["WaitOperations", "WatchEnd"]
+
+#: The most waits of one connection, so that it leaves room for others.
+MAX_SESSION_WAITS: Final = 20_000
+
+
+class WaitOperations(BaseSession):
+    """The `Session` methods that wait for a job's end."""
+
+    @operation(Action.READ, on_its_topic, m.AwaitEnd)
+    async def submit_wait(self, request: m.AwaitEnd, *, done: Done[m.StoryReply]) -> None:
+        """Begin to wait on a partition that this node leads, in a task of the session's sink."""
+        assert self._sink is not None, "a wait needs a session with a sink"
+        if len(self._waits) >= MAX_SESSION_WAITS or request.request in self._waits:
+            raise Overloaded(
+                f"this connection already waits for {len(self._waits)} jobs; try again"
+            )
+        leader = await self._partition(request.topic, request.partition, request.partitions)
+        scope = self._waits[request.request] = trio.CancelScope()
+
+        async def wait() -> None:
+            answer: m.StoryReply | ChronosError | None = None
+            try:
+                with scope:
+                    answer = await self._backend.waits.story_at_end(leader, request)
+            except (ChronosError, WalError) as error:
+                answer = client_error(error)
+            finally:
+                del self._waits[request.request]
+            if not self._may(Action.READ, Kind.TOPIC, request.topic):
+                answer = AuthError(f"the grant to read topic {request.topic!r} was revoked")
+            elif answer is not None and self.output.is_tight:
+                answer = Overloaded("the node has no memory for more responses; try again")
+            done(Timeout("the wait was given up") if answer is None else answer)
+
+        self._sink.spawn(wait)
+
+    @operation(Action.READ, on_session, m.StopWaiting, inline=True)
+    def stop_waiting(self, wait: int) -> None:
+        """Give up a wait of `submit_wait`. Do nothing if it has ended."""
+        if (scope := self._waits.get(wait)) is not None:
+            scope.cancel()
+
+    @operation(Action.READ, on_its_topic, WatchEnd)
+    async def await_end(self, request: WatchEnd) -> None:
+        """Wait until an event's story may have ended, or for `wait_ms`. This works on any node."""
+        self._require(WatchEnd)
+        await self._backend.waits.await_end(request)
