@@ -16,7 +16,7 @@ from anyio.abc import TaskGroup
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
-from chronosdb.client.administration.group_events import group_events, retry_now
+from chronosdb.client.administration.group_events import group_events, listing_request, retry_now
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.splitting import wait_for_split
 from chronosdb.client.administration.webhooks import Webhooks
@@ -29,8 +29,9 @@ from chronosdb.client.consuming.losses import log_tag
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.reporting import Reporting
 from chronosdb.client.consuming.reports import Reports
+from chronosdb.client.consuming.running import RunningJobs
 from chronosdb.client.consuming.settlement import Settlement
-from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.consuming.subscription import Subscription, check_wait
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.joining import join_group
 from chronosdb.client.lookup import ChangeResult, Lookup
@@ -70,6 +71,7 @@ from chronosdb.client.results import (
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
+from chronosdb.client.waiting import Wait
 from chronosdb.common import bulk
 from chronosdb.common.arguments import (
     BUFFER_BYTES,
@@ -99,8 +101,16 @@ from chronosdb.common.time_warning import warn_if_implausible
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode, Until
-from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
+from chronosdb.wire.choices import (
+    AckLevel,
+    ActiveState,
+    GroupMode,
+    IfPending,
+    ListedStatus,
+    Mode,
+    Until,
+)
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Timeout
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -132,6 +142,7 @@ from chronosdb.wire.messages import (
     TopicInfo,
 )
 from chronosdb.wire.tasks import check_task
+from chronosdb.wire.text import quoted
 
 T = TypeVar("T")
 
@@ -152,6 +163,7 @@ class Client:
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._shared = SharedFrames()
         self._reports = Reports(cluster, tasks)
+        self._running = RunningJobs(cluster, tasks)
         self._isolation = IsolationLock()
         self._left_failures = LeftFailures()
         #: The buffers of the open subscriptions. `chronosdb.testing` waits for their renewals.
@@ -610,17 +622,56 @@ class Client:
         *,
         key: Key | None = None,
         place: tuple[int, int] | None = None,
+        group: str | None = None,
     ) -> Story | None:
         """Return an event with its outcome and failed attempts in each group; see `get`.
 
-        If several events have had the id, `place` names one by its partition and offset.
+        If several events have had the id, `place` names one by its partition and offset. With
+        `group`, the story leaves out all other groups.
         """
-        if place is None:
-            return await self._look_up(topic, message_id, key, Lookup.story)
-        partition = check_count("the partition", place[0], 0, MAX_PARTITIONS_PER_TOPIC - 1)
-        offset = check_count("the offset", place[1], 0, 2**63 - 1)
+        if group is not None:
+            check_name("group", group)
+        if (checked := _check_place(place)) is None:
+            return await self._look_up(topic, message_id, key, lambda one: one.story(group))
         return await self._look_up(
-            topic, message_id, key, lambda one: one.story_at(partition, offset)
+            topic, message_id, key, lambda one: one.story_at(*checked, group)
+        )
+
+    async def wait(
+        self,
+        topic: str,
+        message_id: MessageId,
+        *,
+        key: Key | None = None,
+        place: tuple[int, int] | None = None,
+        group: str | None = None,
+        timeout: Duration | None = None,  # noqa: ASYNC109 - the blocking client needs it
+    ) -> Story:
+        """Wait until an event's job has ended in `group`, or in every group, and return its story.
+
+        Any ending counts, as does a cancel or a replacement: see `Story.status`. The wait goes on
+        through restarts and failovers. Without `place`, it follows a job that is "retried" as a new
+        event of the same id. The other arguments are as for `story`.
+
+        Raises:
+            NotFound: the topic, the group or the event does not exist, or is deleted meanwhile.
+            Timeout: the job has not ended within `timeout`. It is not affected.
+            Conflict: the node is too old for this request.
+        """
+        wait_s = check_wait(timeout)
+        wait = Wait(
+            self._cluster,
+            self._topics,
+            check_name("topic", topic),
+            message_id=check_message_id(message_id),
+            key=None if key is None else check_key(key),
+            group=None if group is None else check_name("group", group),
+        )
+        with anyio.move_on_after(wait_s):
+            return await wait.run(_check_place(place))
+        why = "" if wait.problem is None else f"; the last error was: {wait.problem.message}"
+        raise Timeout(
+            f"job {quoted(str(message_id))} is not known to have ended after {wait_s:g} s{why}"
         )
 
     # ---- pending events ----------------------------------------------------------------------
@@ -1082,7 +1133,9 @@ class Client:
         membership.begin(self._tasks)
         self._inboxes.append(inbox)
         sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
-        reporting = Reporting.of(self._reports, self._cluster.client_name, options, membership)
+        reporting = Reporting.of(
+            self._reports, self._running, self._cluster.client_name, options, membership
+        )
         transactor = Transactor(sender, self._seams, inbox, reporting)
         settlement = Settlement(membership, inbox, transactor, self._tasks)
         failure = None
@@ -1263,9 +1316,17 @@ class Client:
         return (await self._cluster.call(request)).controls
 
     async def group_events(
-        self, topic: str, group: str, *, state: ActiveState | None = None
+        self,
+        topic: str,
+        group: str,
+        *,
+        state: ActiveState | None = None,
+        status: ListedStatus | Iterable[ListedStatus] | None = None,
     ) -> AsyncIterator[GroupEvent]:
         """Iterate over the events that a group is "running" or "retrying"; by default, both.
+
+        `status` selects by one or more statuses instead: "running", which includes the jobs that
+        were acked early, "retrying", "failed" and "lost". Jobs that have succeeded cost nothing.
 
         The listing is in delivery order within each partition, and is not a snapshot.
 
@@ -1273,7 +1334,8 @@ class Client:
             NotFound: no such topic or group.
         """
         check_name("group", group)
-        listing = partial(group_events, self._cluster, check_name("topic", topic), group, state)
+        request = listing_request(check_name("topic", topic), group, state, status)
+        listing = partial(group_events, self._cluster, request)
         async for event in self._topics.listed(topic, listing):
             yield event
 
@@ -1326,3 +1388,10 @@ class Client:
         check_name("topic", topic)
         check_name("group", name)
         await self._cluster.delete(m.DeleteGroup(0, topic, name))
+
+
+def _check_place(place: tuple[int, int] | None) -> tuple[int, int] | None:
+    if place is None:
+        return None
+    partition = check_count("the partition", place[0], 0, MAX_PARTITIONS_PER_TOPIC - 1)
+    return partition, check_count("the offset", place[1], 0, 2**63 - 1)

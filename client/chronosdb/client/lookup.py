@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent, Story, stored_event
+from chronosdb.client.results import StoredEvent, Story, stored_event, story_of
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
@@ -46,20 +46,17 @@ class Lookup:
                 break
         return next((events[partition] for partition in self._search.matches), None)
 
-    async def story(self) -> Story | None:
-        """Return the event that `get` finds with its outcome in each group, or None."""
+    async def story(self, group: str | None) -> Story | None:
+        """Return the event that `get` finds with its outcome in a group or in each, or None."""
         if (event := await self.get()) is None:
             return None
-        return await self.story_at(event.partition, None)
+        return await self.story_at(event.partition, None, group)
 
-    async def story_at(self, partition: int, offset: int | None) -> Story | None:
+    async def story_at(self, partition: int, offset: int | None, group: str | None) -> Story | None:
         """Return the story of the id's event at an offset, or of its newest in a partition."""
-        request = m.GetStory(0, self._topic, partition, self._message_id, self._partitions, offset)
-        reply = request.check(await self._cluster.call(request))
-        if not reply.event.state:
-            return None
-        event = stored_event(partition, reply.event)
-        return Story(event, reply.position, reply.fired_ms, reply.withdrawn, reply.groups)
+        fields = self._topic, partition, self._message_id, self._partitions, offset, group
+        request = m.GetStory(0, *fields)
+        return story_of(partition, request.check(await self._cluster.call(request)))
 
     async def change(
         self, due_ms: int | None, withdraw: type[m.Withdraw] | None = None

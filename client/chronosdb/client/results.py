@@ -12,9 +12,10 @@ from chronosdb.common.json_payload import decode_json
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
-from chronosdb.wire.choices import EventState
+from chronosdb.wire.choices import EventState, JobStatus
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.meta import decode_meta
+from chronosdb.wire.statuses import STATUSES
 from chronosdb.wire.text import text_id
 
 
@@ -90,6 +91,20 @@ class Story:
     #: Sorted by group name. Empty unless the event has fired.
     groups: list[m.GroupOutcome]
 
+    @property
+    def status(self) -> JobStatus | None:
+        """The job's status in the group that needs attention most; see `GroupOutcome.status`.
+
+        An event that has not fired is "waiting" or "cancelled". None from a node before 0.12.0.
+        """
+        if self.withdrawn or self.event.state == "cancelled":
+            return "cancelled"
+        if not self.groups:
+            is_deleted = self.event.state == "fired" and self.position is None
+            return "unknown" if is_deleted else "waiting"
+        found = {outcome.status for outcome in self.groups}
+        return next((status for status in STATUSES if status in found), self.groups[0].status)
+
     def of(self, group: str) -> m.GroupOutcome | None:
         """Return the outcome in one group, or None if the story has none."""
         return next((outcome for outcome in self.groups if outcome.group == group), None)
@@ -97,7 +112,7 @@ class Story:
 
 @dataclass(frozen=True, slots=True)
 class GroupEvent:
-    """An event that a group is running or will retry. `outcome` has only its last failure."""
+    """An event in a listing of a group's jobs. `outcome` has only its last failure."""
 
     event: StoredEvent
     position: int
@@ -128,6 +143,14 @@ def page_events(
         )
         for i in range(batch.count)
     ]
+
+
+def story_of(partition: int, reply: m.StoryReply) -> Story | None:
+    """Decode a story, or return None if the node has found no event."""
+    if not reply.event.state:
+        return None
+    event = stored_event(partition, reply.event)
+    return Story(event, reply.position, reply.fired_ms, reply.withdrawn, reply.groups)
 
 
 def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:

@@ -14,13 +14,14 @@ from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.common.arguments import check_count, check_name, due_time
-from chronosdb.common.json_payload import NO_JSON, payload_of
+from chronosdb.common.json_payload import NO_JSON, payload_of, result_json
 from chronosdb.common.reuse import Reuse, check_reuse
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.choices import IfPending, Until
 from chronosdb.wire.effects import Verb, check_transaction_size, packed
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -47,7 +48,9 @@ _ROW_BYTES: Final = 32
 class EffectList:
     """The collected effects of one transaction, by topic."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, takes_result: bool = False) -> None:
+        self._takes_result = takes_result
+        self.result_json = ""
         #: Each effect's verb, row and call time. The time is 0 unless the effect is a replace or a
         #: keep.
         self.by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
@@ -66,6 +69,19 @@ class EffectList:
         self.count += 1
         self.nbytes += nbytes
         self.by_topic.setdefault(topic, []).append((verb, row, called_ms))
+
+    def set_result(self, text: str) -> None:
+        """Replace the job's result, or raise InvalidArgument if the transaction cannot have one."""
+        if self.ended:
+            raise RuntimeError("the transaction has ended: set its result inside its `with` block")
+        if not self._takes_result:
+            raise InvalidArgument(
+                "only the transaction of one event has a result: use event.transaction()"
+            )
+        nbytes = self.nbytes + len(text.encode()) - len(self.result_json.encode())
+        check_transaction_size(len(self.by_topic), self.count, nbytes)
+        self.nbytes = nbytes
+        self.result_json = text
 
     @staticmethod
     def encode(lists: Iterable[EffectList]) -> list[m.TopicEffects]:
@@ -106,6 +122,7 @@ class Transaction:
         # Not the client's generator, because the blocking client calls this in other threads.
         self._ids = IdGenerator(seams)
         self._add = effects.add
+        self._set_result = effects.set_result
         self._with_ids = effects.with_ids
 
     def publish(
@@ -182,6 +199,10 @@ class Transaction:
             self._with_ids.add(topic)
         return name
 
+    def set_result(self, value: object) -> None:
+        """Commit `value` as the result of the event's job; see `Delivery.report`."""
+        self._set_result(result_json(value))
+
     def cancel(self, topic: str, message_id: MessageId, *, key: Key | None = None) -> None:
         """Add a cancel, which does nothing unless it finds the event pending. See `Client.cancel`."""
         self._add(topic, Verb.CANCEL, _change(message_id, key, None))
@@ -211,8 +232,10 @@ class TransactionBlock:
         seams: Seams,
         commit: Commit,
         abort: Callable[[BaseException], Awaitable[None]] | None = None,
+        *,
+        takes_result: bool = False,
     ) -> None:
-        self._effects = EffectList()
+        self._effects = EffectList(takes_result=takes_result)
         self._transaction = Transaction(seams, self._effects)
         self._commit = commit
         self._abort = abort

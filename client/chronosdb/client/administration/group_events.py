@@ -1,10 +1,12 @@
-"""Listing the events that a group is running or will retry, and making retries due."""
+"""Listing a group's running, retrying and failed jobs, and making retries due."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Sequence
 from uuid import UUID
+
+from msgspec.structs import replace
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import GroupEvent, page_events
@@ -16,18 +18,36 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import MessageId, check_message_id
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS
+from chronosdb.wire.statuses import FAILURES
 from chronosdb.wire.text import quoted
 
 
-async def group_events(
-    cluster: Cluster, topic: str, group: str, state: str | None, partitions: int
-) -> AsyncIterator[GroupEvent]:
-    """Yield a group's events in `state`, one partition after another."""
+def listing_request(
+    topic: str, group: str, state: str | None, status: str | Iterable[str] | None
+) -> m.ListGroupEvents | m.ListJobs:
+    """Return the request for the first page of partition 0, or raise InvalidArgument."""
     if state not in {None, "running", "retrying"}:
-        raise InvalidArgument(f'state must be "running" or "retrying", not {quoted(state)}')
+        advice = "; for failed jobs, pass status=" if state in FAILURES else ""
+        raise InvalidArgument(f'state must be "running" or "retrying", not {quoted(state)}{advice}')
+    if status is None:
+        return m.ListGroupEvents(0, topic, 0, group, state, 0, MAX_GROUP_EVENTS)
+    statuses = [status] if isinstance(status, str) else list(dict.fromkeys(status))
+    if state is not None:
+        raise InvalidArgument("give only one of state and status")
+    if not statuses or not set(statuses) <= {"running", "retrying", *FAILURES}:
+        raise InvalidArgument(
+            f"status must be running, retrying, failed or lost, or several of them, not {status!r:.80}"
+        )
+    return m.ListJobs(0, topic, 0, group, statuses, 0, MAX_GROUP_EVENTS)
 
-    def request(index: int, position: int = 0) -> m.ListGroupEvents:
-        return m.ListGroupEvents(0, topic, index, group, state, position, MAX_GROUP_EVENTS)
+
+async def group_events(
+    cluster: Cluster, first: m.ListGroupEvents | m.ListJobs, partitions: int
+) -> AsyncIterator[GroupEvent]:
+    """Yield the events of a `listing_request`, one partition after another."""
+
+    def request(index: int, position: int = 0) -> m.PartitionRequest[m.GroupEventsPage]:
+        return replace(first, partition=index, position=position)
 
     first_pages: deque[m.GroupEventsPage] = deque()
     for index in range(partitions):

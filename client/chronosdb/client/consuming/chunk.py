@@ -57,6 +57,7 @@ class Chunk:
         "pinned",
         "positions",
         "published",
+        "reporting",
         "reserved",
         "reset_ms",
         "returned",
@@ -124,6 +125,8 @@ class Chunk:
         self.running: set[int] = set()
         #: The events that other threads have acked. The event loop may not have settled them yet.
         self.acked: set[int] = set()
+        #: Those of them whose report acks them. They keep their leases until it is confirmed.
+        self.reporting: set[int] = set()
         #: The settled events that were nacked or released, and which a late ack can still finish.
         self.returned: set[int] = set()
         #: The events whose inner transaction or `with` block broke off. No outer block acks them.

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 import anyio
 from anyio.abc import TaskGroup
@@ -45,6 +45,10 @@ _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
 _MERGED_BYTES: Final = 1024 * 1024
 #: Errors which prove that an attempt committed nothing.
 _REFUSALS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
+
+
+#: A connection, a partition, and whether the jobs are acked before they start.
+_Key: TypeAlias = tuple[Attachment, Source, bool]
 
 
 class _Refused(Exception):
@@ -80,13 +84,15 @@ class CommitSender:
     membership: Membership
     #: The requests that wait to be sent, by connection and partition. Invariant: each queue has a
     #: task that runs `_drain`.
-    _queues: dict[tuple[Attachment, Source], deque[_Merged]] = field(default_factory=dict)
+    _queues: dict[_Key, deque[_Merged]] = field(default_factory=dict)
 
-    async def commit(self, slices: Sequence[Slice], effects: EffectList) -> m.Committed:
+    async def commit(
+        self, slices: Sequence[Slice], effects: EffectList, *, is_early: bool = False
+    ) -> m.Committed:
         """Commit the ack of deliveries together with effects; see `Delivery.transaction`."""
         if self.cluster.closed:
             raise client_closed()
-        key = slices[0].chunk.attachment, slices[0].chunk.source
+        key = slices[0].chunk.attachment, slices[0].chunk.source, is_early
         if (queue := self._queues.get(key)) is None:
             queue = self._queues[key] = deque()
             self.tasks.start_soon(self._drain, key)
@@ -102,15 +108,17 @@ class CommitSender:
             del merged.parts[effects]
         if isinstance(merged.outcome, m.Failed):
             raise to_error(merged.outcome)
-        return merged.outcome or await self._send(slices, [effects], is_merged=False)
+        return merged.outcome or await self._send(
+            {effects: slices}, is_early=is_early, is_merged=False
+        )
 
-    async def _drain(self, key: tuple[Attachment, Source]) -> None:
+    async def _drain(self, key: _Key) -> None:
         """Send one queue's requests one at a time. New commits merge while they wait."""
         queue = self._queues[key]
         try:
             while queue:
                 merged = queue.popleft()
-                await self._send_merged(merged)
+                await self._send_merged(merged, is_early=key[2])
                 if isinstance(merged.outcome, m.Failed):
                     # Wake the remaining callers to send their own requests. In an outage, they
                     # would otherwise wait for one timeout after another.
@@ -119,11 +127,11 @@ class CommitSender:
             for merged in self._queues.pop(key):
                 merged.done.set()
 
-    async def _send_merged(self, merged: _Merged) -> None:
+    async def _send_merged(self, merged: _Merged, *, is_early: bool) -> None:
         """Send a merged request, and wake its callers with the outcome."""
         try:
-            if slices := [part for some in merged.parts.values() for part in some]:
-                merged.outcome = await self._send(slices, list(merged.parts), is_merged=True)
+            if merged.parts:
+                merged.outcome = await self._send(merged.parts, is_early=is_early, is_merged=True)
         except (_Refused, LeaseLost):
             merged.outcome = None
         except ChronosError as error:
@@ -135,16 +143,22 @@ class CommitSender:
             merged.done.set()
 
     async def _send(
-        self, slices: Sequence[Slice], lists: Sequence[EffectList], *, is_merged: bool
+        self, parts: Mapping[EffectList, Sequence[Slice]], *, is_early: bool, is_merged: bool
     ) -> m.Committed:
         """Send one commit with retries. All attempts have the same id, so it is applied once.
 
         If the retries outlast the topic's dedup window, the node may have forgotten the id. A lost
         lease then proves nothing, so it is reported as a Timeout.
         """
+        slices = [part for some in parts.values() for part in some]
         leases = _leases(slices)
         token = self.ids.token()
-        effects = EffectList.encode(lists)
+        effects = EffectList.encode(parts)
+        results = {
+            own[0].chunk.positions[own[0].start]: one.result_json
+            for one, own in parts.items()
+            if one.result_json
+        }
         chunk = slices[0].chunk
         cluster = self.cluster
         where = Partition(self.options.topic, chunk.partition)
@@ -159,8 +173,10 @@ class CommitSender:
             try:
                 kind = transact_kind(effects)
                 connection.require(kind.level, kind.feature)
+                if results:
+                    connection.require(m.ReportJobs.level, "a job's result")
                 reply = connection.send_request(
-                    lambda n: m.Commit(n, *fields, leases, token, effects)
+                    lambda n: m.Commit(n, *fields, leases, token, effects, is_early, results)
                 )
                 return await cluster.response(where, connection, reply, m.Committed)
             except _REFUSALS:
@@ -204,7 +220,11 @@ def _leases(slices: Sequence[Slice]) -> memoryview:
     Raise LeaseLost if the consumer cannot hold them all: an event is settled, an event occurs
     twice, or the events came from different connections or generations.
     """
-    if any(SETTLED in part.chunk.marks[part.start : part.stop] for part in slices):
+    if any(
+        SETTLED in part.chunk.marks[part.start : part.stop]
+        or not part.chunk.reporting.isdisjoint(part.indices)
+        for part in slices
+    ):
         raise LeaseLost(
             "the transaction was not committed, because its event had already been acked, nacked or"
             " released; a transaction acks by itself"

@@ -15,7 +15,8 @@ from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.outcomes import Ending, Verdict, ending, verdict
 from chronosdb.client.transaction import TransactionBlock
 from chronosdb.common.arguments import span_ms
-from chronosdb.wire.choices import JobEnding, ReleaseReason
+from chronosdb.common.json_payload import progress_json
+from chronosdb.wire.choices import ReleaseReason, ReportedEnding
 from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS
@@ -62,6 +63,9 @@ class Settler(Protocol):
 
     def report(self, event: Slice, ending: Ending) -> None:
         """Report how a delivery has ended, and acknowledge it, both in the background."""
+
+    def set_progress(self, event: Slice, text: str) -> None:
+        """Have a running job's progress sent in the background."""
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Nack deliveries without waiting for the response."""
@@ -175,7 +179,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
         With `ack`, the event is first acknowledged on condition that its lease still holds, so only
         one consumer ever starts it. If no node answers within the client's timeout, the work may
-        start too, and the ack is retried in the background.
+        start too, and the ack is retried in the background. The job is then "running" until `report`
+        ends it, and "lost" if this client is gone before that.
         """
         chunk = self._chunk
         if not chunk.is_leased(self._index):
@@ -233,23 +238,43 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     @property
     def has_history(self) -> bool:
-        """Whether the group has the setting `history`, so that a success is worth a `report` too."""
+        """Whether the group has the setting `history`."""
         return self._chunk.attachment.keeps_history
 
     def report(
         self,
-        ended_as: JobEnding,
+        ended_as: ReportedEnding,
         reason: str = "",
         *,
         error: BaseException | ErrorTrace | None = None,
+        result: object = None,
     ) -> None:
         """Do as `ack_nowait`, and record in the event's story how its job has ended.
 
         Use "failed" for a job that is not to run again, and "retried" if another event takes its
-        place. `reason` and `error` are as for `nack`. After `start(ack=True)`, call this when the
-        job ends, even if the `consume` block has ended. Closing the client waits for the report.
+        place. "ignored", "cancelled", "terminated" and "expired" are neither success nor failure.
+        `reason` and `error` are as for `nack`. After `start(ack=True)`, call this when the job
+        ends, even if the `consume` block has ended. Closing the client waits for the report.
+
+        A success can have a `result`: any value that `json=` takes. It is committed with the ack.
+
+        Raises:
+            InvalidArgument: the result is not JSON, or takes over 1 MiB. Nothing is reported.
         """
-        self._report(ending(ended_as, reason, error))
+        self._report(ending(ended_as, reason, error, result))
+
+    def progress(self, value: object) -> None:
+        """Show a value in the event's story while its job runs. This does not wait for the node.
+
+        The latest value is sent, at most four times a second. It is not stored on disk.
+
+        Raises:
+            InvalidArgument: the value is not JSON, or takes over 4 KiB.
+        """
+        self._set_progress(progress_json(value))
+
+    def _set_progress(self, text: str) -> None:
+        self._settler.set_progress(self._slice, text)
 
     def _report(self, how: Ending) -> None:
         self._settler.report(self._slice, how)

@@ -6,11 +6,12 @@ from traceback import format_exception_only
 from typing import NamedTuple
 
 from chronosdb.common.arguments import span_ms
+from chronosdb.common.json_payload import result_json
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.messages import ErrorTrace
-from chronosdb.wire.messages.reports import OUTCOMES
+from chronosdb.wire.statuses import ENDINGS
 from chronosdb.wire.traces import bounded_reason, bounded_trace, trace_of
 
 
@@ -53,18 +54,21 @@ class Ending(NamedTuple):
     ended_as: str
     reason: str = ""
     error: ErrorTrace | None = None
+    result_json: str = ""
 
 
-def ending(ended_as: str, reason: str, error: BaseException | ErrorTrace | None) -> Ending:
+def ending(
+    ended_as: str, reason: str, error: BaseException | ErrorTrace | None, result: object = None
+) -> Ending:
     """Validate the arguments of a report, and fit its texts into their limits."""
-    if ended_as not in OUTCOMES:
-        raise InvalidArgument(
-            f"ended_as must be one of {', '.join(OUTCOMES)}, not {ended_as!r:.40}"
-        )
+    if ended_as not in ENDINGS:
+        raise InvalidArgument(f"ended_as must be one of {', '.join(ENDINGS)}, not {ended_as!r:.40}")
     if ended_as == "succeeded" and (reason or error is not None):
         raise InvalidArgument('a reason or an error needs ended_as="failed" or "retried"')
+    if ended_as != "succeeded" and result is not None:
+        raise InvalidArgument('a result needs ended_as="succeeded"')
     how = verdict(reason, error=error)
-    return Ending(ended_as, how.reason, how.error)
+    return Ending(ended_as, how.reason, how.error, result_json(result))
 
 
 def verdict(

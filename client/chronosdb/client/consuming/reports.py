@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 import anyio
 from anyio.abc import TaskGroup
@@ -20,6 +20,8 @@ from chronosdb.wire.messages.reports import FAILED_OUTCOMES, MAX_REPORTED
 #: The memory that waiting reports may take during an outage, and what each takes besides its texts.
 _WAITING_BYTES: Final = 16 * 1024 * 1024
 _ENTRY_BYTES: Final = 256
+#: A request takes further reports until it has this size.
+_REQUEST_BYTES: Final = 1024 * 1024
 _RETRY_S: Final = 0.2
 #: The least time between two warnings.
 _WARN_S: Final = 60.0
@@ -34,11 +36,16 @@ class Origin(NamedTuple):
 
 
 class _Lane(NamedTuple):
-    """What the attempts of one request share. A node delays its response unless they have failed."""
+    """What the attempts of one request share."""
 
     origin: Origin
     source: Source
-    has_failed: bool
+    #: A node delays its response to "plain" reports, and one with a full disk refuses results.
+    kind: Literal["plain", "urgent", "results"]
+
+
+#: Called after a report, with whether the job still needs an ack, as it does on an older node.
+Then: TypeAlias = Callable[[bool], None]
 
 
 class Reports:
@@ -48,7 +55,7 @@ class Reports:
         self._cluster = cluster
         self._tasks = tasks
         #: Invariant: each queue has a task that runs `_drain`.
-        self._queues: dict[_Lane, deque[tuple[m.Reported, Callable[[], None] | None]]] = {}
+        self._queues: dict[_Lane, deque[tuple[m.Reported, Then | None]]] = {}
         self._nbytes = 0
         self._drained = Signal()
         #: The reports that were given up since the last warning, and when the next may follow.
@@ -56,21 +63,23 @@ class Reports:
         self._warn_at_s = -float("inf")
 
     def add(
-        self,
-        origin: Origin,
-        source: Source,
-        attempt: m.Reported,
-        then: Callable[[], None] | None = None,
+        self, origin: Origin, source: Source, attempt: m.Reported, then: Then | None = None
     ) -> None:
-        """Have an attempt reported, and call `then` once that has succeeded or is given up."""
-        if self._cluster.closed or self._nbytes > _WAITING_BYTES:
+        """Have an attempt reported, and call `then` once that has succeeded or is given up.
+
+        A report with `then` is not dropped for its size, because its event holds one of the credits.
+        """
+        if self._cluster.closed or (self._nbytes > _WAITING_BYTES and then is None):
             self._warn(
                 1, "the client is closed" if self._cluster.closed else "too many are waiting"
             )
             if then is not None:
-                then()
+                then(False)
             return
-        lane = _Lane(origin, source, attempt.ended_as in FAILED_OUTCOMES)
+        is_urgent = then is not None or attempt.ended_as in FAILED_OUTCOMES
+        lane = _Lane(
+            origin, source, "results" if attempt.result_json else "urgent" if is_urgent else "plain"
+        )
         if lane not in self._queues:
             self._queues[lane] = deque()
             self._tasks.start_soon(self._drain, lane)
@@ -90,31 +99,41 @@ class Reports:
     async def _drain(self, lane: _Lane) -> None:
         queue = self._queues[lane]
         while queue:
-            batch = [queue.popleft() for _ in range(min(len(queue), MAX_REPORTED))]
-            await self._send(lane, [attempt for attempt, _ in batch])
-            for attempt, then in batch:
-                self._nbytes -= _size(attempt)
+            batch = [queue.popleft()]
+            nbytes = _size(batch[0][0])
+            while queue and len(batch) < MAX_REPORTED and nbytes < _REQUEST_BYTES:
+                batch.append(queue.popleft())
+                nbytes += _size(batch[-1][0])
+            needs_ack = await self._send(lane, [attempt for attempt, _ in batch])
+            self._nbytes -= nbytes
+            for _, then in batch:
                 if then is not None:
-                    then()
+                    then(needs_ack)
         del self._queues[lane]
         self._drained.fire()
 
-    async def _send(self, lane: _Lane, attempts: list[m.Reported]) -> None:
-        """Send one request, and repeat it for as long as its errors are temporary."""
+    async def _send(self, lane: _Lane, attempts: list[m.Reported]) -> bool:
+        """Send one request while its errors are temporary, and return whether acks must follow."""
         topic, group, worker = lane.origin
         partition, since_ms = lane.source
-        request = m.Report(0, topic, partition, group, since_ms, worker, attempts)
-        while True:
+        kind: type[m.Report] = m.ReportJobs
+        while attempts:
             try:
+                request = kind(0, topic, partition, group, since_ms, worker, attempts)
                 problem = (await self._cluster.call(request)).warning
             except ChronosError as error:
                 if error.retryable and not self._cluster.closed:
                     await anyio.sleep(_RETRY_S)
                     continue
+                if kind is m.ReportJobs and "feature_level" in error.details:
+                    kind = m.Report
+                    attempts = list(filter(None, map(m.Reported.before_level_9, attempts)))
+                    continue
                 problem = error.message
             if problem:
                 self._warn(len(attempts), problem)
-            return
+            break
+        return kind is m.Report
 
     def _warn(self, count: int, why: str) -> None:
         self._lost += count
@@ -125,6 +144,5 @@ class Reports:
 
 
 def _size(attempt: m.Reported) -> int:
-    return (
-        _ENTRY_BYTES + len(attempt.reason) + (len(attempt.error.traceback) if attempt.error else 0)
-    )
+    traceback = attempt.error.traceback if attempt.error else ""
+    return _ENTRY_BYTES + len(attempt.reason) + len(traceback) + len(attempt.result_json.encode())

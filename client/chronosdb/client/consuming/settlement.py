@@ -93,7 +93,7 @@ class Settlement:
         """Acknowledge an event unless its lease has ended; see `Delivery.start`."""
         event.chunk.reserved.discard(event.start)
         try:
-            await self._transactor.sender.commit((event,), EffectList())
+            await self._transactor.sender.commit((event,), EffectList(), is_early=True)
         except ChronosError as error:
             if not error.retryable:
                 self.release(event, "released", "unstarted")
@@ -103,14 +103,17 @@ class Settlement:
             # The ack may have been committed, and then nobody else would run the event. So let it
             # start.
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
-            self._settle((event,))  # First, so that the ack has no times.
-            self.ack_soon(event)
+            self._finish(event, Ending("running"))
+        else:
+            self._settle((event,))
         event.chunk.started_s[event.start] = self._now()
-        self._settle((event,))
+        self._reporting.running.start(self._reporting.origin, event)
         return True
 
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge events and wait until the ack is durable; see `Delivery.ack`."""
+        if self._reporting.finishing and any(part.chunk.reporting for part in slices):
+            await self._reporting.await_finishing(slices)
         runs: defaultdict[Source, list[Run]] = defaultdict(list)
         timed: dict[Source, bytearray] = {}
         for part in slices:
@@ -139,6 +142,8 @@ class Settlement:
             self._abort(event)
             return
         chunk = event.chunk
+        if event.start in chunk.reporting:
+            return
         position = chunk.positions[event.start]
         timed = timings(event, self._now()) if chunk.attachment.keeps_history else b""
         self.membership.acks.add(chunk.source, (position, position + 1), timed)
@@ -147,14 +152,28 @@ class Settlement:
     def report(self, event: Slice, ending: Ending) -> None:
         """Report how a delivery has ended, and acknowledge it; see `Delivery.report`."""
         chunk = event.chunk
-        attachment = chunk.attachment
-        is_acked = chunk.marks[event.start] == SETTLED and event.start not in chunk.returned
-        is_wanted = attachment.keeps_history or ending.ended_as != "succeeded"
-        if is_wanted and attachment.can_report:
-            self._reporting.finish(event, ending, self._now(), acks=not is_acked)
-            self._settle((event,))
-        elif not is_acked:
+        index = event.start
+        running = self._reporting.running
+        is_early = running.is_early(event)
+        running.end(event)
+        is_plain = ending.ended_as == "succeeded" and not ending.result_json
+        if index in chunk.reporting or (
+            chunk.marks[index] == SETTLED and index not in chunk.returned
+        ):
+            is_wanted = is_early or chunk.attachment.keeps_history or not is_plain
+            if is_wanted and chunk.attachment.can_report:
+                self._reporting.after_ack(event, ending, self._now())
+        elif is_plain or not (chunk.attachment.can_report or ending.result_json):
             self.ack_soon(event)
+        else:
+            self._finish(event, ending)
+
+    def _finish(self, event: Slice, ending: Ending) -> None:
+        self._reporting.finish(event, ending, self._now(), partial(self._settle, (event,)))
+
+    def set_progress(self, event: Slice, text: str) -> None:
+        """Have a running job's progress sent in the background; see `Delivery.progress`."""
+        self._reporting.running.set_progress(self._reporting.origin, event, text)
 
     async def finish(self, event: Slice) -> None:
         """Acknowledge one event. If no node confirms it in time, keep trying in the background."""
@@ -188,6 +207,8 @@ class Settlement:
     ) -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""
         chunk = event.chunk
+        if event.start in chunk.reporting:
+            return
         if chunk.attachment.cooperative:
             if cause != "unstarted" and chunk.is_leased(event.start):
                 self._reporting.note((event,), "interrupted", self._now())

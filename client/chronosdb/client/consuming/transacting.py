@@ -68,7 +68,8 @@ class Transactor:
             self._settle(slices)
             return result
 
-        return TransactionBlock(self.seams, commit, abort)
+        is_one_job = len(slices) == 1 and len(slices[0].indices) == 1
+        return TransactionBlock(self.seams, commit, abort, takes_result=is_one_job)
 
     def _release(self, slices: Sequence[Slice]) -> None:
         for part in slices:

@@ -217,6 +217,7 @@ class SyncClient(SyncWrapper[Client]):
     get = blocking(Client.get)
     get_many = blocking(Client.get_many)
     story = blocking(Client.story)
+    wait = blocking(Client.wait)
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)
     cancel = blocking(Client.cancel)

@@ -16,7 +16,8 @@ from chronosdb.client.consuming.subscription import Subscription, check_wait, se
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.transaction import Transaction
-from chronosdb.wire.choices import JobEnding, ReleaseReason
+from chronosdb.common.json_payload import progress_json
+from chronosdb.wire.choices import ReleaseReason, ReportedEnding
 from chronosdb.wire.errors import ConnectionLost
 from chronosdb.wire.event import Duration, MetaValue
 from chronosdb.wire.messages import ErrorTrace
@@ -154,18 +155,28 @@ class SyncDelivery:
 
     def report(
         self,
-        ended_as: JobEnding,
+        ended_as: ReportedEnding,
         reason: str = "",
         *,
         error: BaseException | ErrorTrace | None = None,
+        result: object = None,
     ) -> None:
         """Acknowledge the event, and record how its job has ended; see `Delivery.report`."""
-        report = partial(self._delivery._report, ending(ended_as, reason, error))  # noqa: SLF001 - not public
+        how = ending(ended_as, reason, error, result)
+        report = partial(self._delivery._report, how)  # noqa: SLF001 - not public
         if self._bridge.can_defer:
             self._bridge.defer(report)
             self._delivery._note_acked()  # noqa: SLF001 - likewise
         else:
             _on_loop(self._bridge, report)
+
+    def progress(self, value: object) -> None:
+        """Show a value in the event's story while its job runs; see `Delivery.progress`."""
+        update = partial(self._delivery._set_progress, progress_json(value))  # noqa: SLF001 - not public
+        if self._bridge.can_defer:
+            self._bridge.defer(update)
+        else:
+            _on_loop(self._bridge, update)
 
     def release(self, reason: ReleaseReason = "interrupted") -> None:
         """Return the event to the group without counting a failure; see `Delivery.release`."""
