@@ -56,7 +56,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
     schemas = {operation.schema for operation in OPERATIONS.values()}
     assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
     without_response = {m.Credit, m.Idle, m.Buffered, m.HeldLeases, m.Starting}
-    without_response |= {m.EndPermits, m.ReplayCredit, m.ReplayEnd}
+    without_response |= {m.EndPermits, m.ReplayCredit, m.ReplayEnd, m.StopWaiting}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 
 

@@ -286,7 +286,7 @@ async def test_a_history_keeps_the_last_ten_attempts(node, db):
         for _ in range(45):
             await (await anext(events)).nack(0, counts=False)
     assert [one.attempt for one in (await told(db)).attempts] == list(range(36, 46))
-    marks = await leader(node).read(lambda: leader(node).outcomes.marks(0, 1, with_attempts=True))
+    marks = await leader(node).read(lambda: leader(node).outcomes.marks(0, 1, for_stories=True))
     assert sum(mark.is_attempt for mark in marks) == 40
 
 
@@ -365,7 +365,9 @@ async def test_a_range_is_read_with_its_outcomes(node, db):
     async with consume(db) as events:
         for n in range(149):
             (await anext(events)).report("succeeded" if n % 50 else "failed")
-    found = await read_finished(leader(node), range(1, 150), (), with_durations=True)
+    found = await read_finished(
+        node.node.service._backend.stories, leader(node), range(1, 150), (), with_durations=True
+    )
     assert [n for n, one in found.items() if one.outcome != "succeeded"] == [50, 100, 149]
     assert [len(one.durations_ms) for one in found.values()] == [1] * 148 + [0]
 
@@ -399,7 +401,7 @@ async def test_outcomes_survive_a_rebuild_and_follow_retention(clock):
             await restart_and_wait(node, raw, how)
             async with node.library() as db:
                 assert await outcome(db) == before
-        assert list(leader(node).outcomes.marks(0, 1, with_attempts=True))
+        assert list(leader(node).outcomes.marks(0, 1, for_stories=True))
         async with node.library() as db:
             await db.delete_group("t", "g")
         await days(node, raw, 7)
@@ -509,14 +511,23 @@ async def test_a_full_disk_takes_the_ack_and_says_that_it_drops_the_report(autoj
         assert "the node's disk is full" in caplog.text
 
 
-async def test_waiting_reports_have_a_limit(db, monkeypatch, caplog):
+async def test_waiting_reports_of_acked_jobs_have_a_limit(db, monkeypatch, caplog):
+    monkeypatch.setattr(reports, "_WAITING_BYTES", 1)
+    await queue_up(db, "ab")
+    async with consume(db) as events:
+        await (batch := await anext(events.batches())).ack()
+        for event in batch:
+            event.report("failed")
+    assert "too many are waiting" in caplog.text
+
+
+async def test_a_report_that_acks_is_never_dropped_for_its_size(db, monkeypatch):
     monkeypatch.setattr(reports, "_WAITING_BYTES", 1)
     await queue_up(db, "ab")
     async with consume(db) as events:
         for event in await anext(events.batches()):
             event.report("failed")
-    assert [(await outcome(db, name)).state for name in "ab"] == ["acked"] * 2
-    assert "too many are waiting" in caplog.text
+    assert [(await outcome(db, name)).status for name in "ab"] == ["failed"] * 2
 
 
 @pytest.mark.long

@@ -20,6 +20,7 @@ from chronosdb.node.api.operations.leaders import (
 )
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import ExtendLeases, Pull, SettleLeases, WatchLeases
+from chronosdb.node.peers.task_messages import WatchEnd
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
 from tests.node.api.request_table import BATCH, REQUESTS, SPEC, SUBSCRIPTION
@@ -62,6 +63,8 @@ CALLS = {
     "end_permits": ("consume session", (1, 0, memoryview(b""), 0)),
     "report_idle": ("consume session", (1,)),
     "grant_replay_credit": ("read session", (1, 1)),
+    "stop_waiting": ("read session", (1,)),
+    "await_end": ("read topic", (WatchEnd("t", 0, 0, b"a", None, 0),)),
     "end_replay": ("read session", (1,)),
     "check_new_topic": ("administer topic", ("new", 1, {})),
     "default_topic_settings": ("describe session", ()),

@@ -1,0 +1,272 @@
+"""A success can carry a result, and a running job can show its progress."""
+
+import pytest
+import trio
+
+from chronosdb.client import Conflict, InvalidArgument, Worker
+from chronosdb.node.partition.stored import records
+from chronosdb.wire import messages as m
+from chronosdb.wire.limits import MAX_PROGRESS_BYTES, MAX_RESULT_BYTES
+from tests.node.fired.support import CANARY, consume, finished, holders, outcome, queue_up
+from tests.node.fired.test_outcomes import MOVES, STAYS, leader, start_acked, told
+from tests.node.partition.support import KB, SMALL, fill_up
+from tests.support.feature_levels import NAMES, mixed, roll
+from tests.support.in_process import topic_broker
+from tests.support.partition_log import open_log
+
+LARGEST = "x" * (MAX_RESULT_BYTES - 2)
+
+
+async def succeed(event, result, how="report"):
+    if how == "transaction":
+        async with event.transaction() as tx:
+            tx.set_result(result)
+    else:
+        event.report("succeeded", result=result)
+
+
+async def finish_one(db, result, how="report", name="a", key="k", *, group="g"):
+    await queue_up(db, [name], key)
+    async with consume(db, group, reserves=how == "early") as events:
+        await succeed(
+            await start_acked(events) if how == "early" else await anext(events), result, how
+        )
+    await trio.sleep(1)
+
+
+@pytest.mark.parametrize("how", ["report", "early", "transaction"])
+@pytest.mark.parametrize("result", [{"total": 9.5, "to": "Zoë"}, 0, "", LARGEST], ids=range(4))
+async def test_a_result_is_in_the_story_after_a_crash(node, db, how, result):
+    await finish_one(db, result, how)
+    await node.crash()
+    await node.start()
+    now = await outcome(db)
+    assert now.status == "succeeded"
+    assert now.result == result
+
+
+@pytest.mark.parametrize("how", ["report", "transaction"])
+async def test_a_result_is_in_the_record_of_its_ack(autojump_clock, how):
+    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
+        await finish_one(db, 7, how)
+    kinds = [{part.kind for part in records.parts(one)} for one in open_log(node.disk).scan()]
+    [acks] = [own for own in kinds if records.Kind.SETTLE in own]
+    assert records.Kind.FAILURE in acks
+
+
+async def test_each_of_many_jobs_has_its_own_result(db):
+    await queue_up(db, [str(n) for n in range(200)])
+    async with consume(db) as events:
+        for _ in range(200):
+            event = await anext(events)
+            event.report("succeeded", result=int(event.message_id))
+    assert [(await outcome(db, str(n))).result for n in range(200)] == list(range(200))
+
+
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [(LARGEST + "x", "limit is 1048576"), ("é" * 600_000, "limit is"), (object(), "encoded")],
+    ids=range(3),
+)
+async def test_a_bad_result_is_refused_and_leaves_the_event_open(db, result, message):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        with pytest.raises(InvalidArgument, match=message):
+            event.report("succeeded", result=result)
+        assert not event.settled
+
+
+async def test_only_one_jobs_success_has_a_result(db):
+    await queue_up(db, "ab")
+    async with consume(db) as events:
+        batch = await anext(events.batches())
+        with pytest.raises(InvalidArgument, match="succeeded"):
+            batch[0].report("failed", result=1)
+        with pytest.raises(InvalidArgument, match="one event"):
+            await succeed(batch, 1, "transaction")
+
+
+@pytest.mark.parametrize("text", ["{", "NaN", "[" * 100_000], ids=range(3))
+async def test_the_node_refuses_a_result_that_is_not_json(db, text):
+    attempt = m.Reported(0, 1, "succeeded", 0, None, result_json=text)
+    with pytest.raises(InvalidArgument, match="must be JSON"):
+        await db._cluster.call(
+            m.ReportJobs(0, "t", 0, "g", 0, m.Reporter("", "", "", 1), [attempt])
+        )
+
+
+async def test_a_handlers_return_value_is_dropped(db):
+    worker = Worker()
+
+    @worker.handler("t", group="g")
+    async def handle(_event):
+        return 42
+
+    await queue_up(db, "a")
+    await worker.run(db, signals=False, max_events=1)
+    assert (await outcome(db)).result is None
+
+
+async def test_a_result_beyond_the_segment_size_fails_its_job(autojump_clock):
+    async with topic_broker(autojump_clock, **SMALL) as (node, _), node.library() as db:
+        await finish_one(db, LARGEST)
+        now = await outcome(db)
+    assert now.status == "failed"
+    assert "segment_bytes" in now.failures[0].reason
+
+
+@pytest.mark.long
+async def test_a_result_waits_for_disk_space_and_its_job_does_not_run_again(autojump_clock):
+    async with topic_broker(autojump_clock, **SMALL) as (node, raw), node.library() as db:
+        await db.create_group("t", "g", mode="shared")
+        await queue_up(db, "a")
+        node.leave_free(700 * KB)
+        await fill_up(raw)
+        async with consume(db, credits=1) as events:
+            (await anext(events)).report("succeeded", result=1)
+            await trio.sleep(100)
+            assert (await outcome(db)).status == "running"
+            node.leave_free(10_000_000 * KB)
+            await trio.sleep(10)
+            now = await outcome(db)
+    assert now.result == 1
+    assert now.failures == []
+
+
+@pytest.mark.long
+async def test_results_beyond_one_story_are_read_by_their_group(db):
+    for group in "abcdef":
+        await finish_one(db, LARGEST, group=group)
+    last = (await db.story("t", "a")).of("f")
+    assert last.result_bytes == MAX_RESULT_BYTES
+    with pytest.raises(Conflict, match="group='f'"):
+        _ = last.result
+    assert (await db.story("t", "a", group="f")).of("f").result == LARGEST
+
+
+async def test_a_reset_drops_the_result_of_a_job_that_it_repeats(db):
+    await finish_one(db, 1)
+    await db.reset_group("t", "g", to="earliest")
+    async with consume(db) as events:
+        await (await anext(events)).ack()
+    assert (await outcome(db)).result is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["report", "early", "transaction"])
+async def test_an_erasure_removes_results_and_admits_no_later_one(clock, how):
+    async with topic_broker(clock, erasure_delay_ms=5000) as (node, _), node.library() as db:
+        await finish_one(db, "kept", how, "c", "other")
+        await finish_one(db, CANARY.decode(), how)
+        await queue_up(db, "b")
+        async with consume(db) as events:
+            event = await anext(events)
+            assert holders(node)
+            await db.erase("t", key="k")
+            await finished(db)
+            event.report("succeeded", result=CANARY.decode())
+        await node.restart()
+        assert holders(node) == []
+        assert (await outcome(db, "c")).result == "kept"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["report", "transaction"])
+@pytest.mark.parametrize("key", [STAYS, MOVES])
+async def test_results_and_progress_follow_their_events_through_a_split(db, key, how):
+    await finish_one(db, "before", key=key)
+    await queue_up(db, "b", key)
+    async with consume(db) as events:
+        event = await anext(events)
+        event.keep_alive()
+        event.progress(50)
+        await db.split_topic("t", 4)
+        await trio.sleep(5)
+        assert (await outcome(db, "b")).progress == 50
+        await succeed(event, "after", how)
+    assert [(await told(db, name)).result for name in "ab"] == ["before", "after"]
+
+
+@pytest.mark.long
+async def test_a_failover_keeps_results_and_gets_progress_again(nodes):
+    info = await nodes.topic(partitions=1)
+    async with nodes.library(timeout_s=30) as db:
+        await queue_up(db, "ab")
+        async with consume(db) as events:
+            first, second = await anext(events.batches())
+            second.keep_alive()
+            second.progress({"done": 3})
+            await trio.sleep(1)
+            await nodes[info.leaders[0]].kill()
+            first.report("succeeded", result=1)
+            await trio.sleep(10)
+            assert (await outcome(db)).result == 1
+            assert (await outcome(db, "b")).progress == {"done": 3}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("leads", ["n1", "n3"])
+async def test_before_the_upgrade_is_finalized_a_result_fails_its_job(autojump_clock, leads):
+    async with mixed(autojump_clock, NAMES, level=8) as nodes:
+        await trio.sleep(2)
+        await roll(nodes, "n1")
+        await trio.sleep(5)
+        await nodes.topic(partitions=1)
+        async with nodes.library() as db:
+            await db.cluster.transfer(leads, topic="t")
+            await trio.sleep(5)
+            await finish_one(db, 1)
+            now = await outcome(db)
+    assert now.ended_as == "failed"
+    assert "feature level 9" in now.failures[0].reason
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+async def test_progress_is_shown_while_its_job_runs_and_writes_nothing(node, db, is_early):
+    await queue_up(db, "a")
+    async with consume(db, reserves=is_early) as events:
+        event = await start_acked(events) if is_early else await anext(events)
+        event.keep_alive()
+        await trio.sleep(1)
+        lsn = leader(node).applied_lsn
+        for percent in range(100):
+            event.progress(percent)
+            await trio.sleep(0.1)
+        assert (await told(db)).progress == 99
+        assert leader(node).applied_lsn == lsn
+        event.report("succeeded")
+    assert (await told(db)).progress is None
+
+
+async def test_the_client_throttles_progress(node, db, monkeypatch):
+    running = node.node.service._backend.running
+    calls = []
+    monkeypatch.setattr(running, "note", lambda *arguments: calls.append(arguments))
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        for percent in range(1000):
+            event.progress(percent)
+            await trio.sleep(0.002)
+    assert 7 <= len(calls) <= 9
+
+
+async def test_a_later_attempt_does_not_show_an_earlier_ones_progress(node, db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        event.progress(90)
+        await trio.sleep(1)
+        await event.nack(0)
+        (await anext(events)).keep_alive()
+        assert (await told(db)).progress is None
+        await trio.sleep(12)
+    assert node.node.service._backend.running._progress_bytes == 0
+
+
+async def test_progress_has_a_limit(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        with pytest.raises(InvalidArgument, match="limit is 4096"):
+            (await anext(events)).progress("x" * MAX_PROGRESS_BYTES)

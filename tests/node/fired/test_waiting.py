@@ -1,0 +1,229 @@
+"""A caller can wait for a job's end. Every ending ends the wait, and no outage does."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.client import AuthError, ChronosError, NotFound, Timeout
+from chronosdb.node.fired import waiting
+from tests.node.fired.support import consume, queue_up
+from tests.node.fired.test_outcomes import MOVES, STAYS, start_acked
+from tests.node.fired.test_statuses import abandon
+from tests.support.secured import secured_broker, token_of
+
+
+@asynccontextmanager
+async def waiter(db, name="a", **options):
+    """Begin a wait, and yield a list that gets its story or its error."""
+    ended = []
+
+    async def wait():
+        try:
+            ended.append(await db.wait("t", name, **options))
+        except ChronosError as error:
+            ended.append(error)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+        await trio.sleep(1)
+        assert ended == []
+        yield ended
+        await trio.sleep(0.01)
+        nursery.cancel_scope.cancel()
+
+
+def waits(node):
+    return node.node.service._backend.waits
+
+
+async def test_a_wait_returns_the_result_of_a_pending_job(db):
+    await db.publish("t", b"", message_id="a", after=60)
+    async with waiter(db) as ended, consume(db) as events:
+        (await anext(events)).report("succeeded", result=[1])
+    assert ended[0].of("g").result == [1]
+
+
+async def test_a_wait_for_a_job_that_has_ended_returns_at_once(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        await (await anext(events)).ack()
+    assert (await db.wait("t", "a", timeout=0.01)).status == "succeeded"
+
+
+async def test_a_background_ack_does_not_linger_while_somebody_waits(db):
+    await queue_up(db, "a")
+    async with consume(db) as events, waiter(db) as ended:
+        (await anext(events)).ack_nowait()
+    assert ended[0].status == "succeeded"
+
+
+async def test_a_failed_attempt_does_not_end_a_wait_but_a_dead_letter_does(db):
+    await queue_up(db, "a")
+    async with consume(db) as events, waiter(db) as ended:
+        await (await anext(events)).nack(5)
+        event = await anext(events)
+        assert ended == []
+        await event.dead_letter("bad")
+        await trio.sleep(0.5)
+    assert ended[0].status == "failed"
+
+
+async def test_an_early_ack_does_not_end_a_wait_but_a_loss_does(node, db):
+    await queue_up(db, "a")
+    async with waiter(db) as ended:
+        await abandon(node)
+        await trio.sleep(5)
+        assert ended == []
+        await trio.sleep(10)
+    assert ended[0].status == "lost"
+
+
+async def let_expire(_db):
+    await trio.sleep(100)
+
+
+ENDS = {
+    "cancel": (60, lambda db: db.cancel("t", "a"), "cancelled"),
+    "replace": (
+        60,
+        lambda db: db.publish("t", b"", message_id="a", key="k", replace=True),
+        "cancelled",
+    ),
+    "withdraw": (0, lambda db: db.cancel("t", "a", queued=True), "cancelled"),
+    "expire": (5, let_expire, "expired"),
+    "reset": (0, lambda db: db.reset_group("t", "g", to="latest"), "skipped"),
+    "erase pending": (60, lambda db: db.erase("t", key="k"), NotFound),
+    "erase fired": (0, lambda db: db.erase("t", key="k"), NotFound),
+    "delete group": (0, lambda db: db.delete_group("t", "g"), NotFound),
+    "delete topic": (0, lambda db: db.delete_topic("t"), NotFound),
+}
+
+
+@pytest.mark.parametrize("how", ENDS)
+async def test_every_other_ending_ends_a_wait(node, db, how):
+    after, end, expected = ENDS[how]
+    await db.create_group("t", "g")
+    await db.publish("t", b"", message_id="a", key="k", after=after, expires_after=90)
+    async with waiter(db, group="g") as ended:
+        await end(db)
+        await trio.sleep(0.5)
+    assert getattr(ended[0], "status", type(ended[0])) == expected
+    assert waits(node).count == 0
+
+
+async def test_without_a_group_every_group_must_end(db):
+    await queue_up(db, "a")
+    await db.create_group("t", "other")
+    async with waiter(db) as ended, consume(db) as events:
+        await (await anext(events)).ack()
+        assert (await db.wait("t", "a", group="g")).status == "succeeded"
+        assert ended == []
+        async with consume(db, "other") as others:
+            (await anext(others)).report("failed")
+    assert ended[0].status == "failed"
+
+
+async def test_a_wait_follows_a_job_that_is_retried_under_its_id(db):
+    await queue_up(db, "a")
+    async with consume(db) as events, waiter(db) as ended, waiter(db, place=(0, 0)) as first:
+        event = await anext(events)
+        await db.publish("t", b"", message_id="a", key="k", after=5, replace=True)
+        event.report("retried")
+        (await anext(events)).report("succeeded", result=2)
+    assert ended[0].of("g").result == 2
+    assert first[0].status == "retried"
+
+
+async def test_a_wait_follows_a_retried_dead_letter(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        await (await anext(events)).dead_letter("bad")
+        await trio.sleep(1)
+        await db.dlq.retry("t")
+        async with waiter(db) as ended:
+            await trio.sleep(0.3)
+            (await anext(events)).report("succeeded", result=2)
+    assert ended[0].of("g").result == 2
+
+
+@pytest.mark.parametrize("options", [{}, {"group": "typo"}, {"place": (0, 7)}], ids=str)
+async def test_a_wait_for_what_does_not_exist_fails_at_once(db, options):
+    await queue_up(db, "a")
+    with pytest.raises(NotFound):
+        await db.wait("t", "a" if options else "none", timeout=1, **options)
+
+
+async def test_a_timeout_frees_the_nodes_waiter(node, db):
+    await queue_up(db, "a")
+    with pytest.raises(Timeout, match="not known to have ended after 100 s"):
+        await db.wait("t", "a", timeout=100)
+    await trio.sleep(0.1)
+    assert waits(node).count == 0
+
+
+async def test_waiters_are_bounded_and_those_beyond_the_limit_still_end(node, db, monkeypatch):
+    monkeypatch.setattr(waiting, "MAX_WAITERS", 1)
+    await queue_up(db, "a")
+    async with waiter(db) as first, waiter(db) as second, consume(db) as events:
+        assert waits(node).count == 1
+        await (await anext(events)).ack()
+        await trio.sleep(10)
+    assert [one.status for one in first + second] == ["succeeded"] * 2
+
+
+@pytest.mark.parametrize("how", ["stop", "crash"])
+async def test_a_wait_outlasts_a_long_outage(node, db, how):
+    await queue_up(db, "a")
+    async with waiter(db) as ended:
+        await getattr(node, how)()
+        await trio.sleep(100)
+        await node.start()
+        await trio.sleep(10)
+        assert ended == []
+        async with consume(db) as events:
+            await (await anext(events)).ack()
+    assert ended[0].status == "succeeded"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("key", [STAYS, MOVES])
+async def test_a_wait_follows_its_event_through_a_split(db, key):
+    await queue_up(db, "a", key)
+    async with waiter(db, place=(0, 0)) as ended:
+        await db.split_topic("t", 4)
+        await trio.sleep(5)
+        async with consume(db, reserves=True) as events:
+            (await start_acked(events)).report("succeeded", result=1)
+    assert ended[0].of("g").result == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["kill", "stop", "cut off"])
+async def test_a_wait_follows_the_leader(nodes, how):
+    name = (await nodes.topic(partitions=1)).leaders[0]
+    async with nodes.library(timeout_s=30) as db:
+        await queue_up(db, "a")
+        async with waiter(db) as ended:
+            if how == "cut off":
+                nodes.cut_off(name)
+            else:
+                await getattr(nodes[name], how)()
+            await trio.sleep(20)
+            assert ended == []
+            async with consume(db) as events:
+                await (await anext(events)).ack()
+            await trio.sleep(1)
+    assert ended[0].status == "succeeded"
+
+
+async def test_a_waiter_loses_its_answer_with_its_grant(clock):
+    async with secured_broker(clock) as (node, admin):
+        await queue_up(admin, "a")
+        token = await token_of(admin, "ann", "read:t")
+        async with node.library(token=token) as db, waiter(db) as ended:
+            await admin.auth.revoke("ann", "read:t")
+            async with consume(admin) as events:
+                (await anext(events)).report("succeeded", result="secret")
+            await trio.sleep(5)
+    assert isinstance(ended[0], AuthError)
