@@ -542,6 +542,16 @@ OPERATIONS = [
         many={"http.nack": p(with_receipts, "nack")},
     ),
     Operation(
+        "http.report http.set_progress",
+        why.ANOTHER_FORM,
+        why.SAME_REQUESTS,
+        no_growth=why.LIMITED_REQUEST,
+        many={
+            "http.report": p(with_receipts, "report", status="failed"),
+            "http.set_progress": p(with_receipts, "progress", progress=1),
+        },
+    ),
+    Operation(
         "http.release",
         "release",
         "typescript",

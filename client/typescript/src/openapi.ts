@@ -316,7 +316,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** Get an event with its outcome and its failed attempts in each group. */
+        /**
+         * Get an event with its outcome and its failed attempts in each group.
+         * @description With `wait`, the response comes once the job `has_ended`, the time is up, or the node stops.
+         */
         get: operations["get_story"];
         put?: never;
         post?: never;
@@ -857,6 +860,8 @@ export interface components {
             outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
             /** @description The start of the reason for its last failure in that group. */
             reason?: string;
+            /** @description The job's status in that group. A leader before 0.12.0 omits it. */
+            status?: string;
         };
         /**
          * Deliveries
@@ -1144,6 +1149,10 @@ export interface components {
             withdrawn: boolean;
             /** @description The outcome in each group; empty unless the event has fired. */
             groups: components["schemas"]["GroupOutcome"][];
+            /** @description The job's status in the group that needs attention most. */
+            status: string | null;
+            /** @description Whether the event is cancelled, or its job has ended in each of `groups`. */
+            has_ended: boolean;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */
@@ -1169,28 +1178,6 @@ export interface components {
         /**
          * GroupOutcome
          * @description What became of a fired event in one consumer group.
-         *
-         *     Attributes:
-         *         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
-         *             "stopped" if `cancel(running=True)` has ended an attempt;
-         *             "skipped" if the group began after the event; "finished" if a version before 0.3.0
-         *             settled it, which kept no reason.
-         *         attempt: The running attempt, or the next one of a retry; otherwise 0.
-         *         next_ts: When the retry is due, in epoch ms.
-         *         worker: The member that runs the event, or has it in its buffer.
-         *         letter_id: The id of a dead event's letter in the dead-letter topic.
-         *         letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
-         *         failures: The last ten failed attempts, oldest first.
-         *         paused: Whether the group is paused, so that it starts no attempt.
-         *         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
-         *         held_by: What else keeps the group from being sent it now, such as "limit" or "split".
-         *         started_ts: When the running attempt began, in epoch ms; None if that is not known.
-         *         stop_ts: When a stop of its running attempt was requested. The state is "running" until
-         *             the handler has ended, and then "stopped", or "acked" if the handler finished first.
-         *         stopped_by: The user who requested that stop.
-         *         ended_as: "failed" if it is dead or its worker has reported that; "retried" if the worker
-         *             has sent a new event in its place; "succeeded" after any other ack; otherwise None.
-         *         attempts: The last ten attempts that have ended, oldest first, if the group has `history`.
          */
         GroupOutcome: {
             /** @description The consumer group's name. */
@@ -1231,6 +1218,17 @@ export interface components {
             ended_as: string | null;
             /** @description The last ten attempts that have ended, if the group has `history`. */
             attempts: components["schemas"]["Attempt"][];
+            /** @description What is known of the job: failed, lost, terminated, retrying, retried, expired, running, waiting, cancelled, succeeded, ignored, unknown, skipped. Later versions may add others. Null from a leader before 0.12.0. */
+            status: string | null;
+            /** @description A succeeded job's result, which is any JSON value; otherwise null. */
+            result: unknown;
+            /**
+             * Format: int64
+             * @description The size of the result, or 0. If `result` is null all the same, the story had no room for it: ask with `group`.
+             */
+            result_bytes: number;
+            /** @description A running job's latest progress, which is any JSON value, or null. */
+            progress: unknown;
         };
         /**
          * WorkerInfo
@@ -1285,8 +1283,8 @@ export interface components {
          * @description An attempt that has ended, in a group with the setting `history`.
          *
          *     Attributes:
-         *         ended_as: "succeeded", "failed" or "retried"; "started" if it was acked before it ran, and
-         *             has reported no end; or else the reason for a repeat, such as "nacked" or "worker_lost".
+         *         ended_as: What its worker has reported, such as "succeeded"; "started" if it was acked before
+         *             it ran, and has reported no end; or else the reason for a repeat, such as "worker_lost".
          *         started_ts: When it began, in epoch ms; None if that is not known.
          *         is_exact: Whether the worker has measured the times. Otherwise they are those of its lease.
          */
@@ -2225,10 +2223,12 @@ export interface operations {
                 partition?: number;
                 /** @description Text that the id, key, headers or payload must contain, in any case. */
                 contains?: string;
-                /** @description Whether to add each event's `outcome` and `reason`. */
+                /** @description Whether to add each event's `outcome`, `status` and `reason`. */
                 outcomes?: boolean;
                 /** @description Only the events with this outcome. */
                 outcome?: "expired" | "failed" | "finished" | "retried" | "retrying" | "skipped" | "succeeded" | "unfinished" | "withdrawn";
+                /** @description Only the events with this status. Separate several with commas. */
+                status?: string;
                 /** @description The most items to return. */
                 limit?: number;
                 /** @description The `next` of the previous page. */
@@ -2860,6 +2860,10 @@ export interface operations {
                 partition?: number;
                 /** @description The event's place in its partition's publish order. */
                 offset?: number;
+                /** @description The only group to describe and to wait for. */
+                group?: string;
+                /** @description How long to wait for the job's end, at most 60 s. Seconds, or text such as "1h30m". */
+                wait?: number | string;
             };
             header?: never;
             path: {

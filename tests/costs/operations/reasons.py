@@ -31,6 +31,7 @@ REASONS = {
     "1,000 ids": {
         "celery.revoke": "For many ids, it announces the notes, and asks whether a queue has any task.",
         "celery.through_outbox: countdown": "Two ids for each task take two requests.",
+        **_named("http.report http.set_progress", "A request to a leader holds 128 attempts."),
     },
     "backlog of 100,000": {
         "cancel_where: queued": "It reads the waiting events in pages, to find those of a key.",

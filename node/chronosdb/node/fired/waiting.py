@@ -110,6 +110,8 @@ class Waits:
         Raises:
             ChronosError: the wait could not begin, or has lost its leader.
         """
+        if request.group is not None:  # A remote leader would only send word, without its error.
+            await self._broker.lookup(partial(self._broker.group, request.topic, request.group))
         await self._broker.ensure_open(request.topic, request.partition)
         leader = self._broker.router.here(request.topic, request.partition)
         with self._life.long_poll(request.wait_ms / 1000):

@@ -54,6 +54,8 @@ NEEDS = {
     "pull": ("consume group", None),
     "ack": ("consume group", {"receipts": []}),
     "nack": ("consume group", {"receipts": []}),
+    "report": ("consume group", {"receipts": [], "status": "failed"}),
+    "set_progress": ("consume group", {"receipts": [], "progress": 1}),
     "release": ("consume group", {"receipts": []}),
     "claim": ("consume group", {"receipts": []}),
     "leave": (

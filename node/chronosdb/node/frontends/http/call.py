@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, ParamSpec, TypeVar
 
 import trio
@@ -16,7 +17,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.life_cycle import FAILOVER_WAIT_S
 from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
-from chronosdb.wire.messages import SplitTopic
+from chronosdb.wire.messages import Message, SplitTopic
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,12 +25,22 @@ T = TypeVar("T")
 #: After this time, listings and bulk changes return a partial result.
 _WORK_S: Final = FAILOVER_WAIT_S
 _CONCURRENT_PARTITIONS: Final = 16
+_WAITERS_MAX: Final = 10_000
+
+
+class Waiters:
+    """The requests that wait for a job's end. They have a limit apart from that of other requests."""
+
+    count = 0
 
 
 class Call:
     """One authenticated request."""
 
-    def __init__(self, name: str, session: Session, env: Environment, service: Service) -> None:
+    def __init__(
+        self, name: str, session: Session, env: Environment, service: Service, waiters: Waiters
+    ) -> None:
+        self._waiters = waiters
         self.session = session
         self.login_required = service.requires_login
         self._service = service
@@ -48,7 +59,29 @@ class Call:
     @property
     def may_split(self) -> bool:
         """Whether the cluster's feature level allows splits."""
-        return self._service.feature_level >= SplitTopic.level
+        return self.may_send(SplitTopic)
+
+    def may_send(self, kind: type[Message]) -> bool:
+        """Tell whether the cluster's feature level allows a message."""
+        return self._service.feature_level >= kind.level
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the node is stopping, and so ends its long polls."""
+        return self._life.is_stopping
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Count this request as a waiter, or raise Overloaded. Its time for work then begins anew."""
+        waiters = self._waiters
+        if waiters.count >= _WAITERS_MAX:
+            raise Overloaded(f"{_WAITERS_MAX} HTTP requests already wait for jobs; try again")
+        waiters.count += 1
+        try:
+            yield
+        finally:
+            waiters.count -= 1
+            self._finish_at_s = trio.current_time() + _WORK_S
 
     @property
     def has_time(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Final
 
 from chronosdb.common.arguments import MODES
 from chronosdb.wire.messages.events import STATES
+from chronosdb.wire.statuses import STATUSES
 
 _UNTIL: Final = (
     "Whether `replace` or `if_pending` applies to an earlier event until it is due, which is the"
@@ -100,7 +101,7 @@ _TASKS: Final = {
     "task": "The job's name, which is its header `task`.",
     "tasks": "One row for each name.",
     "ReplayQuery.outcome": "Only the events with this outcome.",
-    "ReplayQuery.outcomes": "Whether to add each event's `outcome` and `reason`.",
+    "ReplayQuery.outcomes": "Whether to add each event's `outcome`, `status` and `reason`.",
     "ReplayedEvent.outcome": "What has become of the event, in the group that needs attention most.",
     "ReplayedEvent.reason": "The start of the reason for its last failure in that group.",
     "TaskQuery.since": "The earliest fire time to count. The default is a day ago.",
@@ -262,6 +263,28 @@ _STORIES: Final = {
     "Departure.worker": "The `worker` of the pulls.",
     "WorkerName.member": "Tells the workers of one process apart.",
     "WorkerName.pid": "The process id.",
+}
+_STATUSES: Final = {
+    "GroupOutcome.status": f"What is known of the job: {', '.join(STATUSES)}. Later versions may add"
+    " others. Null from a leader before 0.12.0.",
+    "GroupOutcome.result": "A succeeded job's result, which is any JSON value; otherwise null.",
+    "GroupOutcome.progress": "A running job's latest progress, which is any JSON value, or null.",
+    "result_bytes": "The size of the result, or 0. If `result` is null all the same, the story had"
+    " no room for it: ask with `group`.",
+    "Story.status": "The job's status in the group that needs attention most.",
+    "has_ended": "Whether the event is cancelled, or its job has ended in each of `groups`.",
+    "StoryLookup.group": "The only group to describe and to wait for.",
+    "StoryLookup.wait": "How long to wait for the job's end, at most 60 s.",
+    "GroupEventQuery.status": "Only the jobs with this status: running, retrying, failed or lost."
+    " Separate several with commas.",
+    "ReplayQuery.status": "Only the events with this status. Separate several with commas.",
+    "ReplayedEvent.status": "The job's status in that group. A leader before 0.12.0 omits it.",
+    "TaskRuns.statuses": "Their number for each status, without those of leaders before 0.12.0.",
+    "JobReport.status": "How the jobs have ended.",
+    "JobReport.result": "Any JSON value of up to 1 MiB, for a single receipt.",
+    "JobReport.reason": "Why the jobs have not succeeded. The first 1,024 characters are kept.",
+    "JobProgress.progress": "Any JSON value of up to 4 KiB.",
+    **dict.fromkeys(("JobReport.worker", "JobProgress.worker"), "The `worker` of the pull."),
 }
 _SCHEDULES: Final = {
     "catch_up": 'The missed occurrences to publish: "all", "latest", "none" or a maximum age.',
@@ -452,6 +475,7 @@ DESCRIPTIONS: Final = (
     | _CONSUMING
     | _CONTROLS
     | _STORIES
+    | _STATUSES
     | _SCHEDULES
     | _WEBHOOKS
     | _CLUSTER

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
+from collections.abc import Collection
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -94,10 +95,7 @@ class NewContent(Keyed, kw_only=True):
 
     def raw_payload(self) -> bytes:
         """Return the validated payload. JSON is compacted, but its numbers keep all digits."""
-        try:
-            json = msgspec.json.format(bytes(self.json).decode(), indent=-1) if self.json else None
-        except (UnicodeError, RecursionError):
-            raise InvalidArgument("json must be UTF-8, and not too deeply nested") from None
+        json = compact_json("json", self.json) if self.json else None
         payload = one_of(payload=self.payload, payload_base64=self.payload_base64, json=json)
         if payload is None:
             raise InvalidArgument("give payload (text), payload_base64 or json (any JSON value)")
@@ -193,6 +191,22 @@ def one_of(**fields: Any) -> Any:
                 raise InvalidArgument(f"give only one of {' and '.join(given)}")
             found = value
     return found
+
+
+def compact_json(name: str, raw: msgspec.Raw | bytes) -> str:
+    """Return the JSON value of field `name` without its spaces."""
+    try:
+        return msgspec.json.format(bytes(raw).decode(), indent=-1)
+    except (UnicodeError, RecursionError):
+        raise InvalidArgument(f"{name} must be UTF-8, and not too deeply nested") from None
+
+
+def statuses_of(text: str | None, allowed: Collection[str]) -> list[str]:
+    """Split the query parameter `status` at its commas, or raise InvalidArgument."""
+    statuses = [] if text is None else list(dict.fromkeys(text.split(",")))
+    if not set(statuses) <= set(allowed):
+        raise InvalidArgument(f"status must be {', '.join(allowed)}, or several with commas")
+    return statuses
 
 
 def as_text(value: str | int | None) -> str | None:

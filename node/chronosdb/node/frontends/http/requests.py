@@ -14,7 +14,7 @@ import trio
 
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.node.api.service import Service, Session
-from chronosdb.node.frontends.http.call import Call
+from chronosdb.node.frontends.http.call import Call, Waiters
 from chronosdb.node.frontends.http.endpoint import Endpoint
 from chronosdb.node.frontends.http.exchange import (
     PIECE_BYTES,
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 #: Enough for the largest payload in base64.
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
-#: Limits on all requests in progress, including long polls.
+#: Limits on all requests in progress, including long polls, but without those that wait for a job's end.
 _REQUESTS_MAX: Final = 4096
 _BUFFERED_BYTES_MAX: Final = 128 * 1024 * 1024
 
@@ -67,6 +67,7 @@ class Requests:
         #: A request leaves no state in its session, so those without a login share one.
         self._anonymous = service.session(ANONYMOUS)
         self._count = 0
+        self._waiters = Waiters()
         self._buffered_bytes = 0
         #: The requests whose bodies are arriving, oldest first, with their scopes and start times.
         self._uploads: dict[_Request, tuple[trio.CancelScope, float]] = {}
@@ -105,7 +106,7 @@ class Requests:
             if exchange.has_more_body:
                 body = await self._read_rest(request, bytearray(body))
             arguments = endpoint.arguments(parameters, exchange.query, body.removeprefix(BOM_UTF8))
-            call = Call(endpoint.handler.__name__, session, self._env, service)
+            call = Call(endpoint.handler.__name__, session, self._env, service, self._waiters)
             timeouts.start(exchange.scope.cancel)
             with exchange.scope:
                 if endpoint.bulk or self._env.clock.awaits_votes():
@@ -178,7 +179,8 @@ class Requests:
             scope.cancel()
             self._buffered_bytes -= request.size
             request.size = 0
-        if self._count > _REQUESTS_MAX or self._buffered_bytes > _BUFFERED_BYTES_MAX:
+        working = self._count - self._waiters.count
+        if working > _REQUESTS_MAX or self._buffered_bytes > _BUFFERED_BYTES_MAX:
             raise Overloaded("too many HTTP requests are in progress; try again")
 
     def _admit(self, request: _Request, part: bytes) -> bytes:

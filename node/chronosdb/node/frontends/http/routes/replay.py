@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Final, TypeAlias
 
 import trio
@@ -27,14 +28,16 @@ from chronosdb.node.frontends.http.models import (
     Name,
     Output,
     listed_fields,
+    statuses_of,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.searching import matching_rows
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.errors import Conflict, InvalidArgument
 from chronosdb.wire.messages.replay import REPLAYED_STATES, ReplayBy
+from chronosdb.wire.statuses import STATUSES
 
 routes: Final = Routes("Events")
 
@@ -47,7 +50,8 @@ _ROWS_PER_TURN: Final = 512
 class ReplayQuery(EventFilter):
     """The order, the range and the page. With `by=offset`, `start` and `end` are offsets.
 
-    With `by=fired`, `outcomes` adds each event's outcome, and `outcome` selects by it.
+    With `by=fired`, `outcomes` adds each event's outcome and status, and `outcome` or `status`
+    selects by it.
     """
 
     by: ReplayBy = "offset"
@@ -56,6 +60,7 @@ class ReplayQuery(EventFilter):
     contains: Contains = ""
     outcomes: bool = False
     outcome: JobOutcome | None = None
+    status: str | None = None
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
@@ -63,8 +68,16 @@ class ReplayQuery(EventFilter):
     def __post_init__(self) -> None:
         if self.newest_first and self.by != "fired":
             raise InvalidArgument("newest_first needs by=fired")
-        if (self.outcomes or self.outcome) and self.by != "fired":
-            raise InvalidArgument("outcomes and outcome need by=fired")
+        if self.has_outcomes and self.by != "fired":
+            raise InvalidArgument("outcomes, outcome and status need by=fired")
+
+    @property
+    def has_outcomes(self) -> bool:
+        return bool(self.outcomes or self.outcome or self.statuses)
+
+    @property
+    def statuses(self) -> list[str]:
+        return statuses_of(self.status, STATUSES)
 
 
 class ReplayedEvent(Event, kw_only=True):
@@ -78,6 +91,7 @@ class ReplayedEvent(Event, kw_only=True):
     cancelled_ts: int | None
     outcome: JobOutcome | UnsetType = UNSET
     reason: str | UnsetType = UNSET
+    status: str | UnsetType = UNSET
 
 
 class ReplayedPage(Output):
@@ -102,7 +116,7 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         partitions = [query.partition]
     start, end = (_bound(query, name, call.now_ms()) for name in ("start", "end"))
     key = query.raw_key()
-    is_search = key or query.contains or query.task or query.outcome
+    is_search = key or query.contains or query.task or query.outcome or query.status
     rows, nbytes = search_share(partitions) if is_search else share(query.limit, partitions)
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
     read_page = partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
@@ -129,7 +143,7 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
             if batch.count:
                 place = events.place_after(batch.count - 1, page.start)
             await trio.lowlevel.checkpoint()
-        if query.outcomes or query.outcome:
+        if query.has_outcomes:
             found = await _with_outcomes(call, ReadResults(topic, index, positions), found, query)
         if query.newest_first:
             found.reverse()
@@ -157,20 +171,24 @@ async def _with_outcomes(
 ) -> deque[_Row]:
     """Add their outcomes to the rows at a request's positions, and keep those that are wanted."""
     kept = deque[_Row]()
+    wanted = query.statuses
     for at in range(0, len(request.positions), MAX_RESULTS):
         some = replace(request, positions=request.positions[at : at + MAX_RESULTS])
-        for outcome, reason in (await call.session.on_leader(some)).rows:
+        results = await call.session.on_leader(some)
+        if wanted and not results.statuses:
+            raise Conflict("a partition's leader is too old to tell statuses: finish the upgrade")
+        for (outcome, reason), status in zip_longest(results.rows, results.statuses):
             row = rows.popleft()
-            if query.outcome in {None, outcome}:
-                row.convert = partial(_explained, row.convert, outcome, reason)
+            if query.outcome in {None, outcome} and (not wanted or status in wanted):
+                row.convert = partial(_explained, row.convert, outcome, reason, status)
                 kept.append(row)
     return kept
 
 
 def _explained(
-    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, reason: str
+    convert: Callable[[], ReplayedEvent], outcome: JobOutcome, reason: str, status: str | None
 ) -> ReplayedEvent:
-    return replace(convert(), outcome=outcome, reason=reason or UNSET)
+    return replace(convert(), outcome=outcome, reason=reason or UNSET, status=status or UNSET)
 
 
 async def _read_last(call: Call, rows: int, request: m.Replay) -> ReplayPage:

@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias
 
-from msgspec import Meta
+import trio
+from msgspec import Meta, Raw, defstruct
+from msgspec.structs import fields
 
+from chronosdb.client.results import story_of
+from chronosdb.common.arguments import span_ms
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.operations.leaders import ChangeAt
+from chronosdb.node.api.operations.stateless import MAX_WAIT_MS
+from chronosdb.node.api.operations.waiting import WatchEnd
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Affected,
     Cursor,
+    Duration,
     Event,
     Input,
     Limit,
@@ -24,6 +32,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     column_fields,
     listed_fields,
+    statuses_of,
     with_objects,
 )
 from chronosdb.node.frontends.http.openapi import object_type
@@ -36,23 +45,36 @@ from chronosdb.node.frontends.http.routes.events import (
     send_change,
 )
 from chronosdb.node.frontends.http.routes.groups import GROUP
+from chronosdb.node.runtime.clocks.backoff import Backoff
+from chronosdb.node.runtime.resources.gc_tuning import drop_frames
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import check_message_id
 from chronosdb.wire.messages.base import Count, PartitionId
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS, ActiveState
 from chronosdb.wire.routing import Outcome
+from chronosdb.wire.statuses import FAILURES
 
 routes: Final = Routes("Stories")
 
 _LISTING: Final = Listing[int](Count)
+#: The fields of an outcome that hold JSON text, and are shown as the values that it stands for.
+_VALUES: Final = ("result_json", "progress_json")
+_LISTED: Final = ("running", "retrying", *FAILURES)
 
 if TYPE_CHECKING:
     _Outcome: TypeAlias = dict[str, Any]
 else:
-    _Outcome = object_type(m.GroupOutcome)
+    _Outcome = defstruct(
+        "GroupOutcome",
+        [
+            (one.name.removesuffix("_json"), Raw if one.name in _VALUES else one.type)
+            for one in fields(object_type(m.GroupOutcome))
+        ],
+        namespace={"__doc__": "What became of a fired event in one consumer group."},
+    )
 
 
 class Story(Event):
@@ -65,6 +87,8 @@ class Story(Event):
     fired_ts: int | None
     withdrawn: bool
     groups: list[_Outcome]
+    status: str | None
+    has_ended: bool
 
 
 class StoryLookup(TargetLookup, kw_only=True):
@@ -72,10 +96,12 @@ class StoryLookup(TargetLookup, kw_only=True):
 
     partition: PartitionId | None = None
     offset: Count | None = None
+    group: Name | None = None
+    wait: Duration | None = None
 
 
 class GroupEvent(Event):
-    """A running or retrying event. Its `outcome` has only the last failure."""
+    """An event in a listing of a group's jobs. Its `outcome` has only the last failure."""
 
     position: int
     outcome: _Outcome
@@ -89,17 +115,20 @@ class GroupEventPage(Output):
 
 
 class GroupEventQuery(Input):
-    """The state to list (by default, both), the order, and the page to return."""
+    """The state (by default, both) or the statuses to list, the order, and the page to return."""
 
     state: ActiveState | None = None
+    status: str | None = None
     order: Literal["due", "longest"] = "due"
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
 
     def __post_init__(self) -> None:
-        if self.order == "longest" and self.state != "running":
-            raise InvalidArgument("order=longest needs state=running")
+        if self.state and self.status is not None:
+            raise InvalidArgument("give only one of state and status")
+        if self.order == "longest" and (self.state or self.status) != "running":
+            raise InvalidArgument("order=longest needs state=running or status=running")
 
 
 class RetrySelection(Input):
@@ -121,41 +150,90 @@ class RetrySelection(Input):
             raise InvalidArgument('give either ids, or "all": true for every waiting retry')
 
 
-@routes.get("/topics/{topic}/story")
+@routes.get("/topics/{topic}/story", timeout_s=MAX_WAIT_MS / 1000 + 30)
 async def get_story(call: Call, topic: Name, query: StoryLookup) -> Story:
-    """Get an event with its outcome and its failed attempts in each group."""
-    if place := place_of(query.partition, query.offset):
-        partition = place[0]
-        count = 0
-    else:
-        partition, count, _ = await find_one(call, topic, query.message_id, query.raw_key())
+    """Get an event with its outcome and its failed attempts in each group.
+
+    With `wait`, the response comes once the job `has_ended`, the time is up, or the node stops.
+    """
+    end_s = trio.current_time() + span_ms("wait", query.wait or 0, MAX_WAIT_MS) / 1000
+    backoff = Backoff(0.02, 0.5)
+    while True:
+        # Many waiters can wake together, each for a large result.
+        with await call.session.output.turn() if query.wait else nullcontext():
+            partition, reply = await _read_story(call, topic, query)
+            left_ms = int((end_s - trio.current_time()) * 1000)
+            if reply.has_ended or left_ms <= 0 or call.is_stopping:
+                return _story(topic, query, partition, reply)
+        raw_id = check_message_id(query.message_id)
+        watch = WatchEnd(topic, partition, reply.event.offset, raw_id, query.group, left_ms)
+        del reply
+        with call.waiting():
+            # Limit the rounds of a wait that keeps being woken or refused, as in a failover.
+            next_s = min(end_s, trio.current_time() + backoff.next_s())
+            try:
+                await call.session.await_end(watch)
+            except ChronosError as error:
+                if not error.retryable:
+                    raise
+                drop_frames(error)
+            await trio.sleep_until(next_s)
+
+
+async def _read_story(call: Call, topic: str, query: StoryLookup) -> tuple[int, m.StoryReply]:
+    """Return an event's partition and its story."""
     raw_id = check_message_id(query.message_id)
-    request = m.GetStory(0, topic, partition, raw_id, count, query.offset)
-    story = request.check(await call.retry(call.session.on_leader, request))
+
+    async def read(partition: int, count: int) -> tuple[int, m.StoryReply]:
+        request = m.GetStory(0, topic, partition, raw_id, count, query.offset, query.group)
+        return partition, request.check(await call.retry(call.session.on_leader, request))
+
+    if place := place_of(query.partition, query.offset):
+        partition, reply = await read(place[0], 0)
+        if reply.event.state or not query.wait:
+            return partition, reply
+    # A split moves an event to another partition, but keeps its offset.
+    return await read(*(await find_one(call, topic, query.message_id, query.raw_key()))[:2])
+
+
+def _story(topic: str, query: StoryLookup, partition: int, reply: m.StoryReply) -> Story:
+    story = story_of(partition, reply)
     return Story(
-        **reply_fields(topic, query.message_id, partition, story.event, query.max_payload),
-        position=story.position,
-        fired_ts=story.fired_ms,
-        withdrawn=story.withdrawn,
-        groups=with_objects(story.groups),
+        **reply_fields(topic, query.message_id, partition, reply.event, query.max_payload),
+        position=reply.position,
+        fired_ts=reply.fired_ms,
+        withdrawn=reply.withdrawn,
+        groups=list(map(_shown, reply.groups)),
+        status=story.status if story else None,
+        has_ended=reply.has_ended,
     )
+
+
+def _shown(outcome: m.GroupOutcome) -> _Outcome:
+    shown: _Outcome = with_objects(outcome)
+    for name in _VALUES:
+        shown[name.removesuffix("_json")] = Raw(shown.pop(name) or "null")
+    return shown
 
 
 @routes.get(GROUP + "/events")
 async def list_group_events(
     call: Call, topic: Name, group: Name, query: GroupEventQuery
 ) -> GroupEventPage:
-    """List the events that a group is running or will retry, earliest due time first.
+    """List the events that a group is running or will retry, or its failed and lost jobs.
 
-    With `order=longest`, return the `limit` jobs that have run longest. `next` is then null unless
-    the time ran out before all had been compared.
+    The earliest due time comes first. With `order=longest`, return the `limit` jobs that have run
+    longest. `next` is then null unless the time ran out before all had been compared.
     """
     partitions = await call.partitions(Action.READ, topic)
     rows = min(share(query.limit, partitions)[0], MAX_GROUP_EVENTS)
+    statuses = statuses_of(query.status, _LISTED)
 
     async def read(partition: int, position: int | None) -> Chunk[int, GroupEvent]:
         page = await call.session.on_leader(
-            m.ListGroupEvents(0, topic, partition, group, query.state, position or 0, rows)
+            m.ListJobs(0, topic, partition, group, statuses, position or 0, rows)
+            if statuses
+            else m.ListGroupEvents(0, topic, partition, group, query.state, position or 0, rows)
         )
         chunk = Chunk[int, GroupEvent](deque(), page.next)
         if not page.batch:
@@ -169,7 +247,7 @@ async def list_group_events(
                 state="fired",
                 partition=partition,
                 position=positions[i],
-                outcome=with_objects(page.outcomes[i]),
+                outcome=_shown(page.outcomes[i]),
             )
 
         for i, outcome in enumerate(page.outcomes):

@@ -19,6 +19,7 @@ from chronosdb.node.api.operations.leaders import (
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import Input, Name, Output, Time, time_ms
+from chronosdb.wire.choices import JobStatus
 
 routes: Final = Routes("Events")
 
@@ -44,6 +45,7 @@ class TaskRuns(Output):
     outcomes: dict[JobOutcome, int]
     mean_ms: int | None
     max_ms: int | None
+    statuses: dict[JobStatus, int]
 
 
 class TaskTable(Output):
@@ -98,11 +100,11 @@ async def list_tasks(call: Call, topic: Name, query: TaskQuery) -> TaskTable:
 
 def _row(name: str, tally: Tally) -> TaskRuns:
     runs = sum(tally.outcomes.values())
-    if not tally.timed:
-        return TaskRuns(name or None, runs, tally.outcomes, None, None)
-    return TaskRuns(name or None, runs, tally.outcomes, tally.total_ms // tally.timed, tally.max_ms)
+    mean_ms = tally.total_ms // tally.timed if tally.timed else None
+    max_ms = tally.max_ms if tally.timed else None
+    return TaskRuns(name or None, runs, tally.outcomes, mean_ms, max_ms, tally.statuses)
 
 
 def _rank(row: TaskRuns) -> tuple[int, int, int, str]:
-    failed = row.outcomes.get("failed", 0)
+    failed = row.outcomes.get("failed", 0) + row.statuses.get("lost", 0)
     return -failed, -row.outcomes.get("retrying", 0), -row.runs, row.task or ""
