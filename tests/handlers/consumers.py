@@ -252,6 +252,8 @@ class WorkerProcess(InProcess):
         try:
             async with event.transaction() as transaction:
                 transaction.publish(RECEIPTS, f"{self.life.group.name} {call.job.name}")
+                if not self._world.program.is_upgrading:
+                    transaction.set_result(call.job.name)
         except ChronosError as error:
             call.has_commit_timed_out = error.retryable
             raise

@@ -104,6 +104,10 @@ BAD = {
     "repeats_have_reasons": case([(A, 0), (A, 0.3)]),
     "reported_repeats_are_real": case([(A, 0)], reasons=[_reported("nacked")]),
     "outcomes_are_true": case([(_FAILS, 0)], kind="celery", **_story(_FAILS, "succeeded")),
+    "success_follows_the_work": case(
+        [(_LONG, 45)],
+        **reading("ends", (_LONG, {"g": GroupOutcome("g", "acked", status="succeeded")})),
+    ),
     "transactions_commit_once": case([(A, 0)], **reading("receipts", Counter({"g a.0": 2}))),
     "cancels_hold": case([(A, 0.5)], changes=[Change("cancel", A, 0.1, 0.2, "already_fired")]),
     "stops_hold": stopped([(_LONG, 0), (_LONG, 4)], has_failed=True),
@@ -750,6 +754,12 @@ def test_only_a_lost_workers_buffer_may_be_reported(name, was_killed, is_broken)
     program, history = case([(A, 2, 1)], kind="celery", workers=2, reasons=[_reported(name)])
     vars(history.lives[0]).update(left_s=0.5, was_killed=was_killed)
     assert ("reported_repeats_are_real" in broken(program, history)) == is_broken
+
+
+def test_a_story_must_have_the_result_of_a_commit():
+    program, history = case([(A, 0)], **_story(A, "succeeded"))
+    history.calls[0].has_committed = True
+    assert "outcomes_are_true" in broken(program, history)
 
 
 def test_a_history_must_have_a_finished_jobs_attempt():

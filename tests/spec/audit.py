@@ -6,7 +6,8 @@ from collections import Counter
 
 import trio
 
-from tests.spec.model import TASKS, UNFINISHED
+from chronosdb.wire.errors import Timeout
+from tests.spec.model import STATUSES, TASKS, UNFINISHED
 from tests.spec.world import TOPIC, to_hours, to_ms
 from tests.support.kafka import records_in
 
@@ -159,7 +160,7 @@ async def jobs(world, model):
     for found in listed:
         event = events[found["partition"], found["offset"]]
         expect("job's name", found.get("task"), event.content.task)
-        endings = [_ending(model, group, event) for group in model.groups.values()]
+        endings = [model.status(group, event) for group in model.groups.values()]
         is_old = model.now - event.published > model.settings.window
         if is_old and model.settings.cleanup == "compact" and found["outcome"] == "finished":
             continue
@@ -176,12 +177,6 @@ async def jobs(world, model):
         expect(
             "table by name", counted, Counter((one.get("task"), one["outcome"]) for one in listed)
         )
-
-
-def _ending(model, group, event):
-    state = model.state(group, event)
-    reported = group.outcomes[event].reported if state == "acked" else None
-    return "failed" if state == "dead" else reported or state
 
 
 async def progress(world, model, group):
@@ -226,11 +221,36 @@ async def story(world, model, message_id, key):
             expect("story's hold", found.held_by, None)
         failures = [(one.attempt, one.reason) for one in found.failures]
         expect("story's failures", failures, model.failures(group, event))
-        endings = {"acked": outcome.reported or "succeeded", "dead": "failed"}
         is_old = model.now - event.published > model.settings.window
-        if not (is_old and model.settings.cleanup == "compact" and found.ended_as is None):
-            expect("story's ending", found.ended_as, endings.get(found.state))
+        if not (is_old and model.settings.cleanup == "compact" and found.status == "unknown"):
+            _status(found, model, group, last)
         _history(found, group, outcome)
+    if told.groups:
+        await _wait(world, told, message_id, key)
+
+
+def _status(found, model, group, event):
+    """Check a job's status, with the ending and the result that follow from it (I45)."""
+    outcome = group.outcomes[event]
+    allowed = {model.status(group, event)}
+    # An expired event is settled when a consumer reaches it, which may be before a reset.
+    if event.withdrawn_late or (allowed == {"skipped"} and model.is_expired(event)):
+        allowed |= {"expired", STATUSES.get(outcome.state, outcome.state)}
+    expect("story's status", found.status, allowed)
+    is_ending = found.status in {"succeeded", "failed", "retried"}
+    expect("story's ending", found.ended_as, found.status if is_ending else None)
+    expect("story's result", found.result, outcome.result if found.status == "succeeded" else None)
+
+
+async def _wait(world, told, message_id, key):
+    """Check that a wait returns if, and only if, the job has ended in every group."""
+    has_ended = not any(one.status in UNFINISHED for one in told.groups)
+    place = told.event.partition, told.event.offset
+    try:
+        ended = await world.db.wait(TOPIC, message_id, key=key, place=place, timeout=0.2)
+    except Timeout:
+        ended = None
+    expect("wait", ended and ended.status, told.status if has_ended else None)
 
 
 def _history(found, group, outcome):

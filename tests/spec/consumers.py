@@ -53,7 +53,12 @@ class Subscriber:
         await held.handle.ack()
 
     async def report(self, held, ended_as, reason):
-        held.handle.report(ended_as, reason, error=LookupError(reason))
+        if ended_as == "succeeded":
+            held.handle.report(ended_as, result=reason)
+        elif ended_as == "ignored":
+            held.handle.report(ended_as)
+        else:
+            held.handle.report(ended_as, reason, error=LookupError(reason))
         await trio.sleep(1)
 
     async def extend(self, held):

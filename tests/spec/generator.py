@@ -170,6 +170,7 @@ class Generator:
         self._integration = self._pauses.choice(("celery", "django"))
         self._outcomes = Random(f"{seed} outcomes")
         self._endings = (None, "failed", "retried") if seed > TABLE_SEEDS else (None,)
+        self._results = Random(f"{seed} results")
         self._names = Random(f"{seed} names")
         self._tasks = (None, *TASKS) if seed > TABLE_SEEDS else (None,)
         self._has_schedules = seed % 2 == 1
@@ -465,7 +466,10 @@ class Generator:
         return self._receive() | {"times": self._pick(3, 4, 12)}
 
     def _ack(self):
-        return self._held() | {"ended_as": self._outcomes.choice(self._endings)}
+        ended_as = self._outcomes.choice(self._endings)
+        if ended_as is None and any(self._endings):
+            ended_as = self._results.choice((None, None, "succeeded", "succeeded", "ignored"))
+        return self._held() | {"ended_as": ended_as}
 
     def _held(self):
         return {"group": self._pick(*self._holding), "index": self._random.randrange(3)}

@@ -14,6 +14,13 @@ from dataclasses import dataclass, field, replace
 #: If an id names several events, the first of these outcomes is the answer.
 PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
 UNFINISHED = ("waiting", "running", "retrying")
+#: The status of a job in each state whose name differs (I45).
+STATUSES = {
+    "acked": "succeeded",
+    "dead": "failed",
+    "withdrawn": "cancelled",
+    "stopped": "cancelled",
+}
 TASKS = ("mail", "bill")
 STORY_FAILURES = 10
 #: A fair group may deliver one key this often while another waits: the other may have just arrived.
@@ -133,6 +140,9 @@ class Outcome:
     failures: list = field(default_factory=list)
     #: What its consumer has reported with the ack.
     reported: str | None = None
+    result: str | None = None
+    #: The state in which it had ended, before a reset moved its group beyond it.
+    settled_as: str | None = None
     #: The attempts that their consumers have acked or nacked in time, each with how it ended.
     attempts: list = field(default_factory=list)
     #: The retried dead letter, which the story follows.
@@ -682,7 +692,15 @@ class Model:
         self._place(self.groups[name], start)
 
     def reset_group(self, name, to):
-        self._place(self.groups[name], to)
+        """Move a group. Only the outcomes from its target on are undone."""
+        group = self.groups[name]
+        former = group.outcomes
+        self._place(group, to)
+        for event, old in former.items() if to == "latest" else ():
+            ended = None if old.state in {*UNFINISHED, "skipped"} else old.state
+            group.outcomes[event] = replace(
+                old, state="skipped", settled_as=old.settled_as or ended, attempt=1, lingers=False
+            )
         self.leases_unknown_until = self.now + 0.5
 
     def limit_keys(self, group, concurrency, rate):
@@ -716,6 +734,13 @@ class Model:
         if state in UNFINISHED and event.only_for not in {None, group.name}:
             return "skipped"
         return "expired" if state in {"waiting", "retrying"} and self.is_expired(event) else state
+
+    def status(self, group, event):
+        """Return a job's status. Unlike its state, that outlasts a reset beyond it."""
+        state = self.state(group, event)
+        outcome = group.outcomes[event]
+        state = outcome.settled_as or state if state == "skipped" else state
+        return (state == "acked" and outcome.reported) or STATUSES.get(state, state)
 
     def latest(self, group, event):
         """Follow an event through its retried dead letters; return the last and its outcome."""
@@ -810,10 +835,13 @@ class Model:
             group.outcomes[event].state = "acked"
 
     def report(self, group, event, ended_as, reason):
-        """Ack a running attempt together with its failure."""
+        """Ack a running attempt together with its ending. A success has `reason` as its result."""
         outcome = group.outcomes[event]
         self.texts.setdefault(event.key, set()).update(_quoted(reason))
-        outcome.failures.append((outcome.attempt, reason))
+        if ended_as == "succeeded":
+            outcome.result = reason
+        elif ended_as != "ignored":
+            outcome.failures.append((outcome.attempt, reason))
         outcome.reported = ended_as
         self.ack(group, event)
 

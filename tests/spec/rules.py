@@ -524,7 +524,7 @@ class Rules:
         self.held = {place: got for place, got in self.held.items() if place[0] != group}
 
     async def ack(self, group, index, ended_as=None):
-        """Ack a delivery. It counts even if its lease has ended. A subscriber may report a failure."""
+        """Ack a delivery. It counts even if its lease has ended. A subscriber may report an ending."""
         event, got = self._take_held(group, index, "ack")
         if not event:
             return

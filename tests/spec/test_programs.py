@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext
 from dataclasses import replace
+from functools import partialmethod
 
 import pytest
 from msgspec import structs
@@ -262,23 +263,24 @@ def test_an_outcome_and_a_history_are_told_and_erased(ended_as):
 @pytest.mark.parametrize(
     ("cleanup", "hours", "told", "is_rejected"),
     [
-        ("compact", 3, None, False),
+        ("compact", 3, "unknown", False),
         ("compact", 3, "failed", True),
-        ("compact", 1, None, True),
-        ("delete", 3, None, True),
+        ("compact", 1, "unknown", True),
+        ("delete", 3, "unknown", True),
     ],
 )
 def test_only_an_old_compacted_event_may_lack_its_ending(
     monkeypatch, cleanup, hours, told, is_rejected
 ):
-    async def story(*arguments, tell=Client.story, **options):
-        found = await tell(*arguments, **options)
-        return replace(found, groups=[structs.replace(one, ended_as=told) for one in found.groups])
+    async def altered(db, tell, *arguments, **options):
+        found = await tell(db, *arguments, **options)
+        return replace(found, groups=[structs.replace(one, status=told) for one in found.groups])
 
-    monkeypatch.setattr(Client, "story", story)
+    for name in "story", "wait":
+        monkeypatch.setattr(Client, name, partialmethod(altered, getattr(Client, name)))
     # The id of an event that has just fired is found, however long ago it was published.
     steps = group(), publish(1, at=hours - 0.5), advance(hours), step("work", group="g"), AUDIT
-    with pytest.raises(Disagreement, match="story's ending") if is_rejected else nullcontext():
+    with pytest.raises(Disagreement, match="story's status") if is_rejected else nullcontext():
         check(*steps, cleanup=cleanup)
 
 

@@ -85,7 +85,7 @@ def _may_seem_started(view, job, line):
 
 
 def outcomes_are_true(view):
-    """A finished job's story says whether it has failed, and a history has its last attempt."""
+    """A finished job's story has its ending and its result, and a history has its last attempt."""
     for reading in view.history.read("outcomes"):
         job, outcomes = reading.value
         outcome = outcomes.get(view.group.name)
@@ -103,6 +103,21 @@ def outcomes_are_true(view):
             yield f"{job.name} has ended as {outcome.ended_as}"
         if view.program.has_history and not outcome.attempts and not view.around.outages:
             yield f"{job.name} has no attempts"
+        if last.has_committed and len(calls) == 1 and outcome.result != job.name:
+            yield f"{job.name} has the result {outcome.result!r}"
+
+
+def success_follows_the_work(view):
+    """A wait says that a job has succeeded only after a handler has finished it (I45)."""
+    for reading in view.history.read("ends"):
+        job, outcomes = reading.value
+        outcome = outcomes.get(view.group.name)
+        if outcome is None or view.program.is_upgrading:
+            continue
+        yield Judged(1)
+        is_done = any(one.end_s <= reading.end_s for one in view.by_job.get(job, []))
+        if outcome.status == "succeeded" and not is_done:
+            yield f"{job.name} had succeeded at {reading.end_s:.3f}, before any handler had ended"
 
 
 def _logged(view, earlier, later):
@@ -181,4 +196,9 @@ def _request(view, earlier, later):
     )
 
 
-RULES = (repeats_have_reasons, reported_repeats_are_real, outcomes_are_true)
+RULES = (
+    repeats_have_reasons,
+    reported_repeats_are_real,
+    outcomes_are_true,
+    success_follows_the_work,
+)

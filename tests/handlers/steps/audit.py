@@ -1,4 +1,4 @@
-"""The step that asks for listings, counts and statistics. `rules.topic` judges the answers."""
+"""The step that asks for listings, counts and statistics, and waits for jobs. The rules judge the answers."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tests.handlers.connections import Connections
 from tests.handlers.programs import name_in
 
 STEPS = ("audit",)
+_WAIT_S = 5
 
 
 async def listed(listing, *arguments, **options):
@@ -26,6 +27,8 @@ async def audit(world, _span):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(read_topic, world)
         nursery.start_soon(_read_stories, world)
+        for job in [one for one in world.history.publishes if not one.is_side][-2:]:
+            nursery.start_soon(_wait_for_end, world, job)
 
 
 async def read_topic(world, prefix=""):
@@ -78,3 +81,11 @@ async def _read_stories(world):
         where = world.program.topic, publishes[job].message_id
         story = await world.insist(world.db.story, *where, key=job.key)
         world.note("story", begin_s, (job, story is not None))
+
+
+async def _wait_for_end(world, job):
+    begin_s = trio.current_time()
+    where = world.program.topic, world.history.publishes[job].message_id
+    with suppress(ChronosError):  # The job may run for longer, or have been erased.
+        story = await world.db.wait(*where, key=job.key, timeout=_WAIT_S)
+        world.note("ends", begin_s, (job, {one.group: one for one in story.groups}))
