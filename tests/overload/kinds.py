@@ -71,6 +71,11 @@ def _report(group, since_ms, position):
     return m.Report(0, JOBS, 0, group, since_ms, m.Reporter("test", "", "host", 1), attempts)
 
 
+def _report_result(group, since_ms, position):
+    attempts = [m.Reported(position, 1, "succeeded", 0, None, result_json="1")]
+    return m.ReportJobs(0, JOBS, 0, group, since_ms, m.Reporter("test", "", "host", 1), attempts)
+
+
 def _commit(group, since_ms, position):
     name = f"{group}-{position}"
     lease = _run(position, 1)
@@ -86,6 +91,7 @@ URGENT = {
     "Release": lambda _group, _since, position: m.Release(0, 1, 0, _run(position), 1, "unstarted"),
     "Claim": lambda _group, _since, position: m.Claim(0, 1, 0, _run(position), 1),
     "Report": _report,
+    "ReportJobs": _report_result,
     "Window": lambda *_: m.Window(0, 1, None, is_idle=False),
     "Recall": lambda *_: m.Recall(0, 1, 0),
     "DescribeTopic": lambda *_: m.DescribeTopic(0, JOBS),

@@ -216,6 +216,13 @@ OPERATIONS = [
         costs={"story": lambda s: p(s.db.story, T, s.fired()[0])},
     ),
     Operation(
+        "wait",
+        "audit",
+        "audit",
+        single=in_states("dead", "wait", on_client("wait", "mine1")),
+        costs={"wait": lambda s: p(s.db.wait, T, s.withdrawn())},
+    ),
+    Operation(
         "http.get_story",
         why.FORMATS_A_LISTING,
         "audit",

@@ -116,6 +116,11 @@ class Site:
     def fired(self, topic=T, **fields):
         return [one.message_id for one in self.stored(topic, **fields)]
 
+    def withdrawn(self):
+        """Return the id of a new event that has ended by a cancel."""
+        self.admin.cancel(T, message_id := self.pending()[0])
+        return message_id
+
     def key(self):
         """Return a new key that has pending events."""
         self.pending(key=(key := self.name()))

@@ -124,7 +124,9 @@ async def test_a_result_waits_for_disk_space_and_its_job_does_not_run_again(auto
         node.leave_free(700 * KB)
         await fill_up(raw)
         async with consume(db, credits=1) as events:
-            (await anext(events)).report("succeeded", result=1)
+            event = await anext(events)
+            node.leave_free(0)
+            event.report("succeeded", result=1)
             await trio.sleep(100)
             assert (await outcome(db)).status == "running"
             node.leave_free(10_000_000 * KB)

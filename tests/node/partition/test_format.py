@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import (
@@ -39,7 +40,11 @@ def row(record: Record) -> str:
 def stored_views(level) -> KeyValue:
     """Checkpoint the example log plus a pending event and old ones, and return the store."""
     pending = EventBatch(encode_batch([Row(b"later", T_MS + 9000, b"", b"", b"?")]))
-    log = example_log(records.publish(pending, T_MS + 1000, 1))
+    result = records.FailureNote("billing", records.pack_runs([(1, 2)]), 1, "", False, None, None)
+    result = replace(result, outcome="succeeded", result="1")
+    log = example_log(
+        records.failure(result, T_MS + 1000, 1), records.publish(pending, T_MS + 1000, 1)
+    )
     store = MemoryKV()
     state = PartitionState(log, LOG_ID, store, T_MS, feature_level=lambda: level)
     state.recover()
