@@ -157,7 +157,8 @@ def _describe_outcome(record: Record) -> dict[str, Any] | None:  # noqa: PLR0911
             note = records.read_failure(record)
             return {
                 "kind": "failure",
-                **asdict(note),
+                **{name: value for name, value in asdict(note).items() if name != "result"},
+                **({"result_bytes": len(note.result.encode())} if note.result else {}),
                 "runs": records.unpack_runs(note.runs),
                 "error": note.error and asdict(note.error),
                 "worker": note.worker and asdict(note.worker),
