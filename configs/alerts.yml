@@ -220,6 +220,20 @@ groups:
           severity: warning
         annotations:
           summary: "Events ran out of delivery attempts."
+      - alert: ChronosDBJobsFailing
+        expr: increase(chronosdb_jobs_failed_total[15m]) - ignoring (reason) increase(chronosdb_deliveries_settled_total{reason="dead_lettered"}[15m]) > 0.1 * sum without (reason) (increase(chronosdb_deliveries_settled_total[15m]))
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Workers report that over a tenth of a topic's jobs fail. The dashboard groups them by error."
+      - alert: ChronosDBJobsLost
+        expr: increase(chronosdb_jobs_lost_total[15m]) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A worker has gone with jobs that will not run again. The dashboard can run them."
       - alert: ChronosDBClockStepped
         expr: increase(chronosdb_clock_steps_total[15m]) > 0
         for: 0m

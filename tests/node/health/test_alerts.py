@@ -12,6 +12,7 @@ from chronosdb.client import Event
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.configuration.setting_kinds import Address
 from chronosdb.node.monitoring.loop_lag import LoopLag
+from tests.node.fired.test_statuses import abandon
 from tests.node.partition.support import NODE, SHORT, days
 from tests.process.harness import http_get
 from tests.process.machine_cluster import fill, machine_cluster
@@ -121,6 +122,29 @@ async def test_a_dead_letter(clock):
             await event.dead_letter("no")
         await trio.sleep(1)
         assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"DeadLetters"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("failures", "alerts"), [(1, set()), (3, {"JobsFailing"})])
+async def test_failures_among_twenty_jobs(clock, failures, alerts):
+    async with topic_broker(clock, **HTTP) as (node, _), node.library() as db:
+        await db.publish_many("t", [Event(payload=b"")] * 20)
+        before = await page_of(node)
+        async with db.consume("t", group="g", mode="shared") as events:
+            for n in range(20):
+                (await events.receive(1)).report("failed" if n < failures else "succeeded")
+        await trio.sleep(1)
+        assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == alerts
+
+
+@pytest.mark.long
+async def test_a_lost_job(clock):
+    async with topic_broker(clock, **HTTP) as (node, _), node.library() as db:
+        await db.publish("t", b"", message_id="a")
+        before = await page_of(node)
+        await abandon(node)
+        await trio.sleep(30)
+        assert fired([{"a": before}, *[{"a": await page_of(node)}] * 2], 60) == {"JobsLost"}
 
 
 @pytest.mark.long

@@ -11,8 +11,8 @@ from chronosdb.node.fired.attempts import read_attempts
 from chronosdb.node.fired.outcomes import OutcomeReader, failures_among, read_failures
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.views.outcomes import Mark
-from chronosdb.node.peers.task_messages import JobOutcome, Results
+from chronosdb.node.partition.views.outcomes import BLOCK, Mark
+from chronosdb.node.peers.task_messages import FindFailures, JobOutcome, Results, Stretch
 from chronosdb.wire.choices import JobStatus
 from chronosdb.wire.statuses import STATUSES
 
@@ -20,6 +20,10 @@ _URGENCY: Final = {status: n for n, status in enumerate(STATUSES)}
 #: The positions that one step of heavy work covers, times the number of groups.
 _STEP_OUTCOMES: Final = 256
 _REASON_CHARS: Final = 200
+#: A search for failures takes this many steps of this many marks, and returns this many positions.
+_SEARCH_STEPS: Final = 32
+_SEARCH_ROWS: Final = 512
+_STRETCH: Final = 256
 
 
 class Finished(NamedTuple):
@@ -54,6 +58,40 @@ async def read_statuses(
             reason = "" if failure is None else failure.reason or failure.error_type
             rows.append((one.outcome, reason[:_REASON_CHARS]))
     return Results(rows, [found[position].status for position in positions])
+
+
+async def find_failures(leader: Partition, request: FindFailures) -> Stretch:
+    """Serve a `FindFailures` from the marks alone, which a success does not have."""
+    stop = request.stop
+    start = min(max(request.start, leader.first_position), stop)
+    blocks = _STRETCH // BLOCK
+    for _ in range(_SEARCH_STEPS):
+        await leader.give_way()
+        # Marks can only be read forwards. A search backwards fits its steps to their density, and
+        # one block is always read whole.
+        low = (
+            max(start, ((stop - 1) // BLOCK + 1 - blocks) * BLOCK)
+            if request.newest_first
+            else start
+        )
+        found, reached = await leader.read(
+            leader.outcomes.maybe_failed, None, low, stop, _SEARCH_ROWS
+        )
+        if request.newest_first and reached < stop:
+            blocks = max(1, blocks // 4)
+        elif runs := list(found):
+            edge = runs[-1][1] - _STRETCH if request.newest_first else runs[0][0]
+            near = found.overlaps(edge, edge + _STRETCH)
+            return Stretch(near[0][0], near[-1][1])
+        elif request.newest_first:
+            stop = low
+            blocks *= 4
+        else:
+            start = reached
+        if start >= stop:
+            stop = min(stop, request.start) if request.newest_first else stop
+            break
+    return Stretch(stop, stop) if request.newest_first else Stretch(start, start)
 
 
 async def read_finished(

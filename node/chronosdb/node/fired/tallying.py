@@ -9,8 +9,11 @@ from typing import Final
 from chronosdb.node.fired.finished import Finished, read_finished
 from chronosdb.node.fired.stories import Stories
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.peers.task_messages import Tallies, Tally, TallyTasks
 from chronosdb.node.runtime.scheduling.heavy_work import STEP_BYTES
+from chronosdb.sched import RunSet
 from chronosdb.wire.tasks import task_of
 
 _STEP_EVENTS: Final = 1024
@@ -25,40 +28,77 @@ async def tally(
 ) -> Tallies:
     """Serve a `TallyTasks`."""
     end = leader.end_position
-    start, cut_ms = await _first(leader, request, end)
+    sample, cut_ms = await _sample(leader, request, end)
+    runs = [] if request.dry_run else list(sample)
     by_task: dict[str, Tally] = {}
     uncounted = 0
-    while start < end and not request.dry_run:
-        names, start = await _names(leader, start, min(end, start + _STEP_EVENTS))
-        finished = await read_finished(
-            stories, leader, list(names), kafka_groups, with_durations=True
-        )
-        await leader.give_way()
-        for position, name in names.items():
-            if name not in by_task and len(by_task) < _NAMES_MAX:
-                by_task[name] = Tally()
-            if name in by_task:
-                _count(by_task[name], finished[position])
-            else:
-                uncounted += 1
-    return Tallies(cut_ms, by_task, uncounted)
+    for first, stop in runs:
+        start = first
+        while start < stop:
+            names, start = await _names(leader, start, min(stop, start + _STEP_EVENTS))
+            finished = await read_finished(
+                stories, leader, list(names), kafka_groups, with_durations=True
+            )
+            await leader.give_way()
+            for position, name in names.items():
+                if name not in by_task and len(by_task) < _NAMES_MAX:
+                    by_task[name] = Tally()
+                if name in by_task:
+                    _count(by_task[name], finished[position])
+                else:
+                    uncounted += 1
+    left_out = sample.gaps(runs[0][0], end) if runs else ()
+    return Tallies(
+        cut_ms, by_task, uncounted, leader.history().state.hidden.visible.total(left_out)
+    )
 
 
-async def _first(leader: Partition, request: TallyTasks, end: int) -> tuple[int, int | None]:
-    """Return the first position to count, and its fire time if earlier ones are left out."""
+async def _sample(leader: Partition, request: TallyTasks, end: int) -> tuple[RunSet, int | None]:
+    """Return the positions to count, and the time from which they do if earlier ones are left out."""
     events = leader.events.bulk
     wanted = await events.in_thread(partial(leader.start_position, request.since_ms))
-    if wanted < end:  # Reading some events gives an estimate of their size.
-        await _names(leader, max(wanted, end - _STEP_EVENTS), end)
+    if wanted >= end:
+        return RunSet(), await _deleted_until(leader, request.since_ms)
+    if end <= events.compacted_end:  # Compaction has passed over all of them.
+        return RunSet(), leader.times.to_clock(leader.history().state.applied_ms)
+    # Reading some events gives an estimate of their size.
+    await _names(leader, max(wanted, end - _STEP_EVENTS), end)
     most = min(_OUTCOMES_MAX // max(1, len(leader.groups)), _BYTES_MAX // events.event_bytes)
-    start = max(wanted, end - max(1, min(request.limit, most)), events.compacted_end)
-    follows_deleted = 0 < start <= leader.first_position
-    if wanted < end <= events.compacted_end:  # Compaction has passed over all of them.
-        return start, leader.times.to_clock(leader.history().state.applied_ms)
-    if start >= end or (start == wanted and not follows_deleted):
-        return start, None
+    first = max(wanted, events.compacted_end)
+    sample = _around_groups(leader, first, end, min(request.limit, most))
+    if sample.count > most:
+        sample = _around_groups(leader, first, end, most // 4)
+    start, _ = next(iter(sample))
+    if start == wanted and not 0 < start <= leader.first_position:
+        return sample, None
     [(_, fired_ms)] = await events.in_thread(partial(events.reader().fire_times, start, start + 1))
-    return start, leader.times.to_clock(fired_ms)
+    return sample, leader.times.to_clock(fired_ms)
+
+
+def _around_groups(leader: Partition, first: int, end: int, size: int) -> RunSet:
+    """Return the newest `size` positions, and as many up to the slowest and the fastest group.
+
+    Behind a backlog, the latest outcomes are there, and the running jobs follow them.
+    """
+    reached = [at for at in map(_reached, leader.groups.values()) if first <= at < end]
+    edges = min(reached, default=end), max(reached, default=end), end
+    return RunSet((max(first, at - max(1, size)), min(end, at + size // 2)) for at in edges)
+
+
+def _reached(group: GroupState) -> int:
+    """Return the position that follows the last one which a group has settled or is to retry."""
+    settled = (stop for _, stop in group.cursor.above())
+    retried = group.retries.rows()["position"][-1:] + 1
+    return max([group.cursor.low, *settled, *retried.tolist()])
+
+
+async def _deleted_until(leader: Partition, since_ms: int) -> int | None:
+    """Return when the log begins, if retention may have deleted events that fired since a time."""
+    if not leader.first_position:
+        return None
+    record = await leader.events.bulk.in_thread(partial(first_since, leader.history().log, 0))
+    begins_ms = since_ms if record is None else leader.times.to_clock(record.ts_ms)
+    return begins_ms if begins_ms > since_ms else None
 
 
 async def _names(leader: Partition, start: int, stop: int) -> tuple[dict[int, str], int]:

@@ -73,6 +73,22 @@ _SYMPTOMS: Final = (
         "Events ran out of delivery attempts.",
     ),
     Alert(
+        "JobsFailing",
+        "increase(chronosdb_jobs_failed_total[15m]) - ignoring (reason)"
+        ' increase(chronosdb_deliveries_settled_total{reason="dead_lettered"}[15m])'
+        " > 0.1 * sum without (reason) (increase(chronosdb_deliveries_settled_total[15m]))",
+        "warning",
+        "0m",
+        "Workers report that over a tenth of a topic's jobs fail. The dashboard groups them by error.",
+    ),
+    Alert(
+        "JobsLost",
+        "increase(chronosdb_jobs_lost_total[15m]) > 0",
+        "warning",
+        "0m",
+        "A worker has gone with jobs that will not run again. The dashboard can run them.",
+    ),
+    Alert(
         "ClockStepped",
         "increase(chronosdb_clock_steps_total[15m]) > 0",
         "warning",

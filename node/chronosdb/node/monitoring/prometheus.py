@@ -80,6 +80,16 @@ _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
         lambda r: r.counters.retried,
     ),
     (
+        "jobs_failed",
+        "Jobs that have failed for good: dead letters, and failures that workers have reported.",
+        lambda r: r.counters.noted["failed"] + r.counters.settled[SettleReason.DEAD_LETTERED],
+    ),
+    (
+        "jobs_lost",
+        "Jobs that were acked early, and whose worker has gone without reporting an end.",
+        lambda r: r.counters.noted["lost"],
+    ),
+    (
         "members_missing",
         "Members that did not report their running jobs to a new leader, once per partition.",
         lambda r: r.counters.missing_members,

@@ -35,6 +35,7 @@ from chronosdb.node.peers.stateless_messages import (
     StatelessResponse,
 )
 from chronosdb.node.peers.task_messages import (
+    FindFailures,
     NoteEnd,
     ReadResults,
     RescheduleByTask,
@@ -590,6 +591,7 @@ _ROUTED: Final = (
     ReadResults,
     TallyTasks,
     WatchEnd,
+    FindFailures,
 )
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (

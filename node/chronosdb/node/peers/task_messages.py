@@ -58,6 +58,29 @@ class ReadResults(m.Call[Results], frozen=True, array_like=True, tag=875):
     positions: Annotated[list[Count], Meta(max_length=MAX_RESULTS)]
 
 
+class Stretch(Message, frozen=True, array_like=True, tag=883):
+    """Some positions that begin and end with a job that may have failed.
+
+    If the search has found none so far, they are empty, and lie where it has stopped.
+    """
+
+    start: Count
+    stop: Count
+
+
+class FindFailures(m.Call[Stretch], frozen=True, array_like=True, tag=882):
+    """Find the first or the last failed, terminated or lost jobs of any group in a range."""
+
+    level = 9
+    feature = "finding failed jobs"
+
+    topic: Name
+    partition: PartitionId
+    start: Count
+    stop: Count
+    newest_first: bool
+
+
 class Tally(Struct, array_like=True):
     """The fired events of one name by their outcome, and the attempts whose duration is known."""
 
@@ -89,10 +112,12 @@ class Tallies(Message, frozen=True, array_like=True, tag=878):
     by_task: dict[str, Tally] = field(default_factory=dict)
     #: The events that are not counted, because there were too many names.
     uncounted: Count = 0
+    #: Those that are not counted because they are deep in a backlog. Nodes before 0.12.0 omit this.
+    backlog: Count = 0
 
 
 class TallyTasks(m.Call[Tallies], frozen=True, array_like=True, tag=877):
-    """Tally the events that have fired since a time, but only the newest `limit`.
+    """Tally the events that have fired since a time, but only `limit` up to where groups are.
 
     With `dry_run`, only find `cut_ms`.
     """

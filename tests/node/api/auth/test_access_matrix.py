@@ -12,6 +12,7 @@ from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.operations.leaders import (
     ChangeAt,
+    FindFailures,
     ListLastLetters,
     ReadResults,
     RescheduleByTask,
@@ -46,6 +47,7 @@ CALLS = {
         (RescheduleByTask("t", 0, 0, 1, None, None, 1, 1, "a"),),
     ),
     "read_results": ("read topic", (ReadResults("t", 0, []),)),
+    "find_failures": ("read topic", (FindFailures("t", 0, 0, 1, False),)),
     "tally_tasks": ("read topic", (TallyTasks("t", 0, 0, 1, False),)),
     "change_at": ("change topic", (ChangeAt("t", 0, 0, b"a", "change"),)),
     "count_partitions": ("describe topic", ("t",)),

@@ -15,6 +15,7 @@ from chronosdb.node.peers.stateless_messages import ChangeAt, RescheduleWhere
 from chronosdb.node.peers.task_messages import (
     MAX_RESULTS,
     MAX_TALLY_EVENTS,
+    FindFailures,
     JobOutcome,
     ReadResults,
     RescheduleByTask,
@@ -30,6 +31,7 @@ __all__ = [
     "MAX_RESULTS",
     "MAX_TALLY_EVENTS",
     "ChangeAt",
+    "FindFailures",
     "JobOutcome",
     "LeaderOperations",
     "ListLastLetters",

@@ -10,7 +10,7 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.leader_requests import on_leader
 from chronosdb.node.broker.router import CLIENT, await_callback_in_time
-from chronosdb.node.fired.finished import read_statuses
+from chronosdb.node.fired.finished import find_failures, read_statuses
 from chronosdb.node.fired.reports import check_report
 from chronosdb.node.fired.stories import ids_at
 from chronosdb.node.fired.tallying import tally
@@ -19,7 +19,14 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import ChangeAt
-from chronosdb.node.peers.task_messages import ReadResults, Results, Tallies, TallyTasks
+from chronosdb.node.peers.task_messages import (
+    FindFailures,
+    ReadResults,
+    Results,
+    Stretch,
+    Tallies,
+    TallyTasks,
+)
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.routing import Outcome
@@ -103,6 +110,11 @@ async def _change_at(backend: Backend, leader: Partition, request: ChangeAt) -> 
 async def _results(backend: Backend, leader: Partition, request: ReadResults) -> Results:
     kafka = kafka_groups(backend.broker, leader)
     return await read_statuses(backend.stories, leader, request.positions, kafka)
+
+
+@on_leader("find_failures", FindFailures, Action.READ, gated=True)
+async def _find_failures(_: Backend, leader: Partition, request: FindFailures) -> Stretch:
+    return await find_failures(leader, request)
 
 
 @on_leader("tally_tasks", TallyTasks, Action.READ, gated=True)

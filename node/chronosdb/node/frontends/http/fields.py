@@ -105,7 +105,8 @@ _TASKS: Final = {
     "ReplayedEvent.outcome": "What has become of the event, in the group that needs attention most.",
     "ReplayedEvent.reason": "The start of the reason for its last failure in that group.",
     "TaskQuery.since": "The earliest fire time to count. The default is a day ago.",
-    "TaskQuery.sample": "About how many of the newest events to examine at most.",
+    "TaskQuery.sample": "About how many of the newest events to examine. Behind a backlog, as many"
+    " are examined where the slowest and the fastest group are.",
     "TaskRuns.runs": "The number of events that have fired.",
     "TaskRuns.outcomes": "Their number for each outcome.",
     "TaskRuns.mean_ms": "The mean duration of their attempts; null if none is known.",
@@ -114,6 +115,7 @@ _TASKS: Final = {
     "TaskTable.until_ts": "Its end, in epoch ms.",
     "TaskTable.more": "Whether older events of the requested period may have been left out.",
     "TaskTable.uncounted": "The number of events that are in no row.",
+    "TaskTable.backlog": "How many of those are left out because they are deep in a backlog.",
     "LetterQuery.since": _FAILED_SINCE,
     "CauseQuery.since": _FAILED_SINCE,
     "LetterSelection.since": _FAILED_SINCE,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import zip_longest
 from typing import Final, TypeAlias
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.node.api.access import Action
-from chronosdb.node.api.operations.leaders import MAX_RESULTS, JobOutcome, ReadResults
+from chronosdb.node.api.operations.leaders import MAX_RESULTS, FindFailures, JobOutcome, ReadResults
 from chronosdb.node.api.operations.stateless import ReplayPage
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -79,6 +79,12 @@ class ReplayQuery(EventFilter):
     def statuses(self) -> list[str]:
         return statuses_of(self.status, STATUSES)
 
+    @property
+    def selects_failures(self) -> bool:
+        """Whether it wants only jobs that `FindFailures` finds."""
+        statuses = set(self.statuses or STATUSES)
+        return self.outcome == "failed" or statuses <= {"failed", "terminated", "lost"}
+
 
 class ReplayedEvent(Event, kw_only=True):
     """A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
@@ -119,7 +125,7 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
     is_search = key or query.contains or query.task or query.outcome or query.status
     rows, nbytes = search_share(partitions) if is_search else share(query.limit, partitions)
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
-    read_page = partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
+    read_page = _reader(call, query, rows)
     scanned: set[int] = set()  # The partitions whose key index is of no use.
 
     async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
@@ -132,6 +138,7 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
             scanned.add(index)
         found: deque[_Row] = deque()
         positions: list[int] = []
+        place = page.start
         for frame in page.frames:
             events = ReplayChunk(frame, query.by, index)
             batch = EventBatch(frame.batch)
@@ -152,6 +159,15 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         return Chunk(found, None if page.ended else place, page.start)
 
     return ReplayedPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+
+
+def _reader(
+    call: Call, query: ReplayQuery, rows: int
+) -> Callable[[m.Replay], Awaitable[ReplayPage]]:
+    """Choose how to read a partition's next events."""
+    if query.selects_failures and query.raw_key() is None and call.may_send(FindFailures):
+        return partial(_read_failures, call, query)
+    return partial(_read_last, call, rows) if query.newest_first else call.session.read_replay
 
 
 def _row(
@@ -191,33 +207,56 @@ def _explained(
     return replace(convert(), outcome=outcome, reason=reason or UNSET, status=status or UNSET)
 
 
+async def _rest(call: Call, request: m.Replay) -> m.ReplayPlace:
+    """Return the positions of the fired events that are left of a request's range."""
+    read = call.session.read_replay
+    # Retention may have deleted the oldest events since the previous page.
+    rest = (await read(replace(request, key=None, place=None, credit=1))).start
+    if (place := request.place) is not None:
+        return m.ReplayPlace(min(rest.until, place.until), max(rest.at, place.at), 0, place.topic)
+    if request.end is None:
+        return rest
+    after = await read(replace(request, key=None, start=request.end, end=None, credit=1))
+    return replace(rest, until=after.start.at)
+
+
 async def _read_last(call: Call, rows: int, request: m.Replay) -> ReplayPage:
     """Read up to `rows` fired events that end at the `until` of the request's place.
 
     The page has `ended` if no earlier event is in the request's range.
     """
-    read = call.session.read_replay
-    keyed, request = request, replace(request, key=None)
-    # Retention may have deleted the oldest events since the previous page.
-    first = (await read(replace(request, place=None, credit=1))).start
-    until = first.until
-    topic = first.topic
-    if request.place is not None:
-        until = min(until, request.place.until)
-        topic = request.place.topic
-    elif request.end is not None:
-        until = (await read(replace(request, start=request.end, end=None, credit=1))).start.at
-    if keyed.key is not None:
-        whole = replace(keyed, place=m.ReplayPlace(until, first.at, 0, topic))
-        if (page := await _read_last_of_key(call, whole)) is not None:
-            return page
+    rest = await _rest(call, request)
+    if request.key is not None and (
+        page := await _read_last_of_key(call, replace(request, place=rest))
+    ):
+        return page
+    return await _read_end_of(call, replace(request, key=None), rest, rows)
+
+
+async def _read_end_of(call: Call, request: m.Replay, rest: m.ReplayPlace, rows: int) -> ReplayPage:
+    """Read the last `rows` of some positions, or as many of the last as the credit allows."""
     while True:
-        window = m.ReplayPlace(until, max(first.at, until - rows), 0, topic)
-        page = await read(replace(request, place=window))
+        window = replace(rest, at=max(rest.at, rest.until - rows))
+        page = await call.session.read_replay(replace(request, place=window))
         positions = [at for frame in page.frames for at in frame.positions.cast("q")]
-        if page.ended or rows == 1 or until - 1 in positions:
-            return ReplayPage(page.start, page.frames, ended=window.at == first.at)
-        rows = max(1, min(rows - 1, len(positions)))  # The window exceeded the request's credit.
+        if page.ended or rows <= 1 or rest.until - 1 in positions:
+            return ReplayPage(page.start, page.frames, ended=window.at == rest.at)
+        rows = max(1, min(rows - 1, len(positions)))
+
+
+async def _read_failures(call: Call, query: ReplayQuery, request: m.Replay) -> ReplayPage:
+    """Read the next fired events that may have failed, and skip all others on the way to them."""
+    rest = await _rest(call, request)
+    found = await call.session.on_leader(
+        FindFailures(request.topic, request.partition, rest.at, rest.until, query.newest_first)
+    )
+    if query.newest_first:
+        rest = replace(rest, until=found.stop)
+        return await _read_end_of(call, request, rest, found.stop - found.start)
+    window = replace(rest, at=found.start, until=found.stop)
+    page = await call.session.read_replay(replace(request, place=window))
+    start = replace(rest, at=found.start if page.frames else found.stop)
+    return ReplayPage(start, page.frames, ended=page.ended and found.stop >= rest.until)
 
 
 async def _read_last_of_key(call: Call, request: m.Replay) -> ReplayPage | None:

@@ -52,7 +52,7 @@ class TaskTable(Output):
     """The events that fired between two times. The names with the most failures come first.
 
     With `more`, the period is shorter than asked, because of `sample` or retention. `uncounted`
-    events are in no row, because there are more than 1,000 names.
+    events are in no row, because there are more than 1,000 names, or they are in a `backlog`.
     """
 
     tasks: list[TaskRuns]
@@ -60,6 +60,7 @@ class TaskTable(Output):
     until_ts: int
     more: bool
     uncounted: int
+    backlog: int
 
 
 @routes.get("/topics/{topic}/tasks")
@@ -95,7 +96,8 @@ async def list_tasks(call: Call, topic: Name, query: TaskQuery) -> TaskTable:
     rows = sorted(map(_row, totals, totals.values()), key=_rank)
     uncounted = sum(part.uncounted for part in parts) + sum(row.runs for row in rows[_NAMES_MAX:])
     more = any(part.cut_ms is not None for part in (*probes, *parts))
-    return TaskTable(rows[:_NAMES_MAX], since_ms, call.now_ms(), more, uncounted)
+    backlog = sum(part.backlog for part in parts)
+    return TaskTable(rows[:_NAMES_MAX], since_ms, call.now_ms(), more, uncounted + backlog, backlog)
 
 
 def _row(name: str, tally: Tally) -> TaskRuns:
