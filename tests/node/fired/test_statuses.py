@@ -67,6 +67,29 @@ async def test_a_job_runs_after_its_early_ack_for_as_long_as_its_worker_lives(no
     assert await status(db) == "succeeded"
 
 
+@pytest.mark.parametrize("has_history", [False, True])
+@pytest.mark.parametrize(("will_report", "expected"), [(True, "running"), (False, "unknown")])
+async def test_an_early_ack_in_the_background_is_no_success(db, will_report, expected, has_history):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        await db.update_group("t", "g", history=has_history)
+        event = await anext(events)
+        event.ack_early(will_report=will_report)
+    await trio.sleep(AWAY_S)
+    assert (await outcome(db)).state == "acked"
+    assert await status(db) == expected
+
+
+async def test_a_report_can_follow_an_early_ack_in_the_background_at_once(db):
+    await queue_up(db, "a")
+    async with consume(db) as events:
+        event = await anext(events)
+        event.ack_early()
+        event.report("succeeded")
+    await trio.sleep(AWAY_S)
+    assert await status(db) == "succeeded"
+
+
 async def test_the_released_listing_of_running_events_leaves_out_early_acks(db):
     await queue_up(db, "a")
     async with consume(db, reserves=True) as events:

@@ -231,6 +231,14 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """
         self._settler.ack_soon(self._slice)
 
+    def ack_early(self, *, will_report: bool = True) -> None:
+        """Do as `ack_nowait`, without saying that the job has succeeded.
+
+        The job is "running" until `report` ends it, as after `start(ack=True)`. If its end will not
+        be known, pass `will_report=False`, and it is "unknown".
+        """
+        self._report(Ending("running" if will_report else "unknown"))
+
     @property
     def can_report(self) -> bool:
         """Whether the node is new enough for `report`, which otherwise only acks."""

@@ -167,6 +167,8 @@ class Settlement:
             self.ack_soon(event)
         else:
             self._finish(event, ending)
+            if ending.ended_as == "running":
+                running.start(self._reporting.origin, event)
 
     def _finish(self, event: Slice, ending: Ending) -> None:
         self._reporting.finish(event, ending, self._now(), partial(self._settle, (event,)))

@@ -143,6 +143,10 @@ class SyncDelivery:
         """Acknowledge the event without waiting for the node; see `Delivery.ack_nowait`."""
         _ack_nowait(self._bridge, [self._delivery])
 
+    def ack_early(self, *, will_report: bool = True) -> None:
+        """Acknowledge the event of a job that has not ended; see `Delivery.ack_early`."""
+        self._ack_with(partial(self._delivery.ack_early, will_report=will_report))
+
     @property
     def can_report(self) -> bool:
         """Whether the node is new enough for `report`, which otherwise only acks."""
@@ -163,10 +167,12 @@ class SyncDelivery:
     ) -> None:
         """Acknowledge the event, and record how its job has ended; see `Delivery.report`."""
         how = ending(ended_as, reason, error, result)
-        report = partial(self._delivery._report, how)  # noqa: SLF001 - not public
+        self._ack_with(partial(self._delivery._report, how))  # noqa: SLF001 - not public
+
+    def _ack_with(self, report: Callable[[], None]) -> None:
         if self._bridge.can_defer:
             self._bridge.defer(report)
-            self._delivery._note_acked()  # noqa: SLF001 - likewise
+            self._delivery._note_acked()  # noqa: SLF001 - not public
         else:
             _on_loop(self._bridge, report)
 

@@ -182,7 +182,7 @@ class _Report:
         timed = []
         for one in filter(None, map(self._storable, self.own)):
             lease = None if one.is_exact or one.started_ms else self._lease(one)
-            if one.ended_as == "running":
+            if one.ended_as in {"running", "unknown"}:
                 continue
             if lease is None:
                 timed.append(one)
@@ -291,7 +291,7 @@ class _Report:
 
 def _changes_status(one: m.Reported) -> bool:
     """Tell whether a report says more than a job's progress, or the times of a failed attempt."""
-    return one.ended_as in ENDINGS or (one.ended_as == "running" and one.was_acked)
+    return one.was_acked if one.ended_as == "running" else one.ended_as in (*ENDINGS, "unknown")
 
 
 def _run(one: m.Reported) -> Run:
