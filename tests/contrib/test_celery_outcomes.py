@@ -42,12 +42,12 @@ def history(site, db):
     db.update_group(site.topic, "celery", history=None)
 
 
-def ended(db, site, task_id, ended_as, place=None):
+def ended(db, site, task_id, status, place=None):
     """Wait until a task has ended in some way, and return its outcome."""
 
     def outcome():
         found = db.story(site.topic, task_id, place=place).of("celery")
-        return found and found.ended_as == ended_as and found
+        return found and found.status == status and found
 
     return until(outcome)
 
@@ -110,7 +110,7 @@ def test_a_requeued_task_has_the_true_reason(site, db, name, way, reason):
 def test_a_revoked_task_has_not_succeeded(site, db, name):
     task = site.send("end early", name, "", countdown=1.5)
     task.revoke()
-    assert ended(db, site, task.id, "failed").failures[0].reason == "the task was revoked"
+    assert ended(db, site, task.id, "cancelled").failures == []
 
 
 def test_an_option_adds_the_message_and_the_traceback(server, db, tmp_path, name):
@@ -139,5 +139,5 @@ def test_a_task_that_fails_during_a_clean_stop_is_reported(server, db, tmp_path,
         outcome = db.story(site.topic, one.id).of("celery")
         if site.times(str(n)):
             assert outcome.ended_as == "failed"
-        else:  # It was prefetched, which uses no attempt. An early ack sends it again.
-            assert outcome.state in {"waiting", "acked"}
+        else:
+            assert outcome.status == "waiting"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable
 from functools import partial, wraps
 from itertools import count
@@ -22,11 +23,12 @@ from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.internals import is_migration, is_task_consumer, mark_revoked
-from chronosdb.contrib.celery.leases import RECEIVED, Lease, Leases
+from chronosdb.contrib.celery.leases import RECEIVED, Ending, Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
 from chronosdb.contrib.celery.migration import DelayedTask, delayed_tasks, restore_route
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
 from chronosdb.contrib.celery.notices import Notices
+from chronosdb.contrib.celery.refusals import refusal, rejection_reason
 from chronosdb.contrib.celery.runtime import new_id, now_s
 from chronosdb.contrib.celery.stops import check_retry
 from chronosdb.contrib.task_identity import split_band
@@ -100,6 +102,8 @@ class Channel(StdChannel):
         self._leases = Leases(self._broker.db, self._wake)
         self._early_acks: EarlyAcks | None = None
         self._consumers: dict[str, Consumer] = {}
+        #: The message that a consumer's callback is being given.
+        self._receiving: Lease | None = None
         #: The messages not yet acked, by delivery tag: the lease of one from a stored queue, a task
         #: that is being migrated, or the function that requeues one from a temporary queue.
         self._unacked: dict[str, _Unacked] = {}
@@ -423,11 +427,15 @@ class Channel(StdChannel):
                 self._leases.requeue(lease)
                 continue
             consumer = self._consumers[lease.feed.tag]
-            skips_revoked = consumer.delayed is not None
-            if message := self._from_lease(
-                lease, no_ack=consumer.no_ack, skips_revoked=skips_revoked
-            ):
-                consumer.callback(message)
+            is_migrated = consumer.delayed is not None
+            if message := self._from_lease(lease, no_ack=consumer.no_ack, is_migrated=is_migrated):
+                self._receiving = lease
+                try:
+                    consumer.callback(message)
+                finally:
+                    self._receiving = None
+                if not self.connection or not self.connection.has_event_loop:
+                    self._leases.flush()
                 return True
         return self._deliver_delayed()
 
@@ -483,7 +491,10 @@ class Channel(StdChannel):
             elif isinstance(held, DelayedTask):
                 held.remove()
         # A running event loop sends all the acks of its turn together.
-        if not (self.connection.has_event_loop and self._leases.is_consuming):
+        is_in_turn = self.connection.has_event_loop and self._leases.is_consuming
+        # A worker acks a task that arrives revoked before it says why.
+        is_unexplained = isinstance(held, Lease) and held is self._receiving and not held.ending
+        if not (is_in_turn or is_unexplained):
             self._leases.flush()
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
@@ -495,7 +506,7 @@ class Channel(StdChannel):
         elif requeue:
             self._leases.requeue(held)
         else:
-            self._leases.reject(held, "the consumer rejected the message; see the worker's log")
+            self._leases.reject(held, rejection_reason(held.ending))
         self._leases.flush()
 
     def basic_recover(self, requeue: bool = False) -> None:  # noqa: ARG002 - both redeliver
@@ -509,7 +520,17 @@ class Channel(StdChannel):
             raise ConnectionLost("the channel is closed, so the message is delivered again")
         if self._early_acks is not None:
             self._early_acks.forget(tag)
-        return self._unacked.pop(tag, None)
+        held = self._unacked.pop(tag, None)
+        if isinstance(held, Lease) and held is self._receiving and held.feed.reserves:
+            held.ending = held.ending or self._refusal(held)
+        return held
+
+    def _refusal(self, lease: Lease) -> Ending | None:
+        """Describe the exception, if any, in whose handler a worker settles a new message."""
+        error = sys.exc_info()[1]
+        if lease.is_followed or not isinstance(error, Exception):
+            return None
+        return refusal(error, lease.task, has_details=self.stores_tracebacks)
 
     def _from_mailbox(self, mailbox: Mailbox, *, no_ack: bool) -> Message | None:
         if (payload := mailbox.take()) is None:
@@ -520,12 +541,12 @@ class Channel(StdChannel):
         return self._message(Envelope.decode(payload), tag, redelivered=False)
 
     def _from_lease(
-        self, lease: Lease, *, no_ack: bool, skips_revoked: bool = False
+        self, lease: Lease, *, no_ack: bool, is_migrated: bool = False
     ) -> Message | None:
         """Turn a leased event into a kombu message.
 
-        Dead-letter it and return None if it is not one. Return None too if it may not start. With
-        `skips_revoked`, keep a revoked task and return None, because another broker's worker would
+        Dead-letter it and return None if it is not one. Return None too if it may not start. If it
+        `is_migrated`, keep a revoked task and return None, because another broker's worker would
         run it.
         """
         try:
@@ -542,9 +563,11 @@ class Channel(StdChannel):
         envelope.revoked |= self.broker.revocations.is_noted(envelope, *times_ms)
         envelope.advance_to(lease.event.schedule_ts)  # The event may have been rescheduled.
         self._unacked[tag := str(next(self._tags))] = lease
-        if envelope.revoked and skips_revoked:
+        if envelope.revoked and is_migrated:
             log.warning("task %s is revoked, and is not migrated", envelope.task_id)
             return None
+        if is_migrated:  # Its ack does not say that it has run.
+            lease.ending = Ending("ignored", repeats_as="interrupted")
         if no_ack:
             self.basic_ack(tag)
         message = self._message(envelope, tag, redelivered=lease.event.attempt > 1)

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from chronosdb.client import ChronosError
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.leases import Lease, Leases
+from chronosdb.contrib.celery.leases import Ending, Lease, Leases
 from chronosdb.contrib.celery.runtime import new_id
 from chronosdb.contrib.celery.storing import store
 
@@ -23,6 +23,7 @@ log: Final = logging.getLogger("chronosdb.celery")
 
 #: The most acks in flight at once. Those of one topic share requests.
 _THREADS: Final = 32
+_UNSTARTED: Final = "the task was acked but not started"
 
 
 class _Start(NamedTuple):
@@ -70,7 +71,7 @@ class EarlyAcks:
         self._starts.pop(tag, None)
 
     def close(self) -> None:
-        """Store the tasks again that were acked but will not start, as at a warm shutdown."""
+        """Store the tasks again that were acked but will not start, as at a cold shutdown."""
         self._threads.shutdown(cancel_futures=True)
         while self._starts:
             _, (lease, acked, began) = self._starts.popitem()
@@ -81,3 +82,6 @@ class EarlyAcks:
             except ChronosError as error:
                 name = lease.event.message_id
                 log.error("task %r was acked but not started, and may be lost: %r", name, error)  # noqa: TRY400
+                lease.end(Ending("failed", f"{_UNSTARTED}, and may not have been sent again"))
+            else:
+                lease.end(Ending("retried", f"{_UNSTARTED}, and was sent again"))

@@ -38,7 +38,9 @@ NAMES: Final = {
     "celery.worker.request:Request.on_success": "learns that a task has ended",
     "celery.worker.request:Request.on_failure": "learns of a task's exception",
     "celery.worker.request:Request.on_timeout": "learns that a task has reached its time limit",
-    "celery.worker.request:Request.send_event": "tells what became of a task whose process died",
+    "celery.worker.request:Request.send_event": "tells of a revocation, and of a retry after a crash",
+    "celery.worker.request:Request.time_start": "tells that the worker knows of a task's start",
+    "celery.worker.state:maybe_shutdown": "must wait for the start of the tasks that are acked",
     "celery.worker.state:should_stop": "tells a shutdown from the loss of a process",
     "celery.worker.state:should_terminate": "tells that too",
     "celery.worker.request:Request.acknowledged": "tells that a child process has begun a task",
@@ -137,10 +139,14 @@ def runs_as_usual(consumer: Any, name: str) -> bool:
 
     The task's request class makes no difference, because that strategy overrides how it executes.
     """
-    pool = type(consumer.pool)
-    modules = pool.apply_async.__module__, pool.on_apply.__module__
-    has_usual_pool = all(module.startswith("celery.concurrency.") for module in modules)
-    return has_usual_pool and _is_default_handler(consumer.strategies.get(name), _WRAPPERS)
+    handler = consumer.strategies.get(name)
+    return is_usual_pool(consumer.pool) and _is_default_handler(handler, _WRAPPERS)
+
+
+def is_usual_pool(pool: Any) -> bool:
+    """Tell whether a pool takes its work through Celery's own methods."""
+    modules = type(pool).apply_async.__module__, type(pool).on_apply.__module__
+    return all(module.startswith("celery.concurrency.") for module in modules)
 
 
 def _is_default_handler(handler: Any, wrappers: int) -> bool:
@@ -255,13 +261,33 @@ def exception_of(info: Any) -> BaseException:
     return cast("BaseException", error.exc if is_wrapped else error)
 
 
+def is_killed_greenlet(result: Sequence[object]) -> bool:
+    """Tell whether a pool's result is that of a killed greenlet. The tracer's has 0 for False."""
+    return result[0] is False and result[2] is None
+
+
+def put_off_warm_shutdown(must_wait: Callable[[], bool]) -> None:
+    """Keep the event loop of a worker that is told to stop running while `must_wait` is true."""
+    state: Any = import_module("celery.worker.state")
+    if getattr(state.maybe_shutdown, "func", None) is not _maybe_shutdown:
+        state.maybe_shutdown = partial(_maybe_shutdown, state, state.maybe_shutdown, must_wait)
+
+
+def _maybe_shutdown(
+    state: Any, shut_down: Callable[[], None], must_wait: Callable[[], bool]
+) -> None:
+    if _is_set(state.should_terminate) or not (_is_set(state.should_stop) and must_wait()):
+        shut_down()
+
+
+def _is_set(exit_code: object) -> bool:
+    return exit_code is not None and exit_code is not False
+
+
 def is_worker_stopping() -> bool:
     """Tell whether this process's worker has been told to shut down."""
     state = import_module("celery.worker.state")
-    return any(
-        code is not None and code is not False
-        for code in (state.should_stop, state.should_terminate)
-    )
+    return _is_set(state.should_stop) or _is_set(state.should_terminate)
 
 
 def mark_revoked(task_id: object) -> None:

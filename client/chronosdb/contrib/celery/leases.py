@@ -7,7 +7,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 from weakref import WeakValueDictionary
 
 from chronosdb.client import ChronosError, ConnectionLost, ErrorTrace, NotFound
@@ -16,6 +16,7 @@ from chronosdb.contrib.celery.budget import Allowance, most_credits, period_at
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock, now_s
 from chronosdb.contrib.celery.topics import group_mode
+from chronosdb.wire.choices import ReleaseReason, ReportedEnding
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -112,10 +113,10 @@ class Feed:
 class Ending(NamedTuple):
     """How a task has ended: the arguments of `Delivery.report`, and the reason if it is requeued."""
 
-    ended_as: Literal["succeeded", "failed", "retried"]
+    ended_as: ReportedEnding
     reason: str = ""
     error: ErrorTrace | None = None
-    repeats_as: Literal["interrupted", "nacked", "timed_out", "worker_lost"] = "nacked"
+    repeats_as: ReleaseReason = "nacked"
 
 
 SUCCEEDED: Final = Ending("succeeded")
@@ -130,20 +131,46 @@ class Lease:
     event: SyncDelivery
     #: Whether its consumer is working on it.
     started: bool
-    #: Whether it may go to another worker until then.
+    #: The channel's acked messages. A finished one is kept as its ending, which takes less memory.
+    acked: dict[Identity, Lease | Ending | None]
+    #: Whether it may go to another worker until it starts.
     is_movable: bool = False
     #: Whether it stays in this worker until then; see `Leases.hand_over`.
     is_pinned: bool = False
     task: str | None = None
-    #: None until its task has ended, and after a success that the ack describes by itself.
+    #: Whether its request has gone to the pool, which tells how it ends; see `outcomes`.
+    is_followed: bool = False
     ending: Ending | None = None
     is_acked: bool = False
     is_reported: bool = False
 
-    def report(self) -> None:
-        """Report the ending, if there is a new one. This also acks. Safe in any thread."""
-        if (ending := self.ending) is not None and not self.is_reported:
+    def end(self, ending: Ending) -> None:
+        """Note how the task has ended, unless that is known, and report it if it is acked."""
+        self.ending = self.ending or ending
+        if self.is_acked:
+            self._report(self.ending)
+
+    def send_ack(self) -> None:
+        """Ack the latest delivery with all that is known of the task."""
+        if self.ending is None:
+            self.event.ack_early(will_report=self.is_followed)
+        self.is_acked = True
+        if self.ending is not None:  # Another thread may have just set it.
+            self._report(self.ending)
+        elif not self.is_followed:
+            self.keep_as(None)
+
+    def keep_as(self, ending: Ending | None) -> None:
+        """Have only the ending remembered for a further delivery, without its traceback."""
+        if self.identity in self.acked:
+            self.acked[self.identity] = (
+                ending._replace(error=None) if ending and ending.error else ending
+            )
+
+    def _report(self, ending: Ending) -> None:
+        if not self.is_reported:
             self.is_reported = True
+            self.keep_as(ending)
             try:
                 self.event.report(ending.ended_as, ending.reason, error=ending.error)
             except ChronosError as error:
@@ -179,8 +206,8 @@ class Leases:
         self._held: dict[Identity, Lease] = {}
         #: The held messages that no consumer has been given yet.
         self._fetched: deque[Lease] = deque()
-        self._unsent_acks: deque[SyncDelivery] = deque()
-        self._acked: OrderedDict[Identity, None] = OrderedDict()
+        self._unsent_acks: deque[Lease] = deque()
+        self._acked: OrderedDict[Identity, Lease | Ending | None] = OrderedDict()
         #: Keeps `_hold` from handling a redelivery while another thread records the outcome of
         #: `start`.
         self._lock = new_lock()
@@ -298,22 +325,20 @@ class Leases:
         with self._lock:
             if may_start and ack:
                 lease.is_acked = True
-                self._remember(lease.identity)
+                self._remember(lease)
             if ack or not may_start:
                 self._drop(lease)
         if lease.event is not event and lease.identity not in self._held:
             # The message was delivered again meanwhile. Give the new delivery the same outcome.
-            (lease.event.ack_nowait if may_start else lease.event.release)()
+            (lease.send_ack if may_start else lease.event.release)()
         return may_start
 
     def ack(self, lease: Lease) -> None:
-        """Acknowledge a message at the next `flush`."""
-        self._remember(lease.identity)
-        lease.is_acked = True
-        if lease.ending is None:
-            self._unsent_acks.append(lease.event)
-        else:
-            lease.report()
+        """Acknowledge a message at the next `flush`. Only a worker's ack does not mean success."""
+        if not lease.feed.reserves:
+            lease.ending = lease.ending or SUCCEEDED
+        self._remember(lease)
+        self._unsent_acks.append(lease)
         self._drop(lease)
 
     def requeue(self, lease: Lease) -> None:
@@ -333,8 +358,15 @@ class Leases:
 
     def flush(self) -> None:
         """Hand the acks to the client, and close the feeds that have no further use."""
-        if acks := [self._unsent_acks.popleft() for _ in range(len(self._unsent_acks))]:
-            (self._feeds or self._draining)[0].events.ack_nowait(acks)
+        successes = []
+        for lease in [self._unsent_acks.popleft() for _ in range(len(self._unsent_acks))]:
+            if lease.ending is SUCCEEDED:
+                successes.append(lease.event)
+                lease.keep_as(SUCCEEDED)
+            else:
+                lease.send_ack()
+        if successes:
+            (self._feeds or self._draining)[0].events.ack_nowait(successes)
         if self._draining:
             used = {lease.feed for lease in list(self._held.values())}
             for feed in [one for one in self._draining if one not in used]:
@@ -372,17 +404,19 @@ class Leases:
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
         """Start holding a delivered event, and return its lease.
 
-        Return None for a redelivery. If the event was acked already, it is acked again. If it is
-        still held, its lease switches to the new delivery.
+        Return None for a redelivery. If the event was acked already, it is acked again in the same
+        way. If it is still held, its lease switches to the new delivery.
         """
         identity = feed.topic, event.partition, event.generation, event.position
         event.keep_alive()
         with self._lock:
             if identity in self._acked:
-                self._unsent_acks.append(event)
+                self._ack_again(identity, feed, event)
                 return None
             if (lease := self._held.get(identity)) is None:
-                self._held[identity] = lease = Lease(identity, feed, event, not feed.reserves)
+                self._held[identity] = lease = Lease(
+                    identity, feed, event, not feed.reserves, self._acked
+                )
                 return lease
             # A lost connection or a failover ended the lease. The task goes on under the new one.
             lost = lease.event
@@ -395,8 +429,17 @@ class Leases:
         lost.release()
         return None
 
-    def _remember(self, identity: Identity) -> None:
-        self._acked[identity] = None
+    def _ack_again(self, identity: Identity, feed: Feed, event: SyncDelivery) -> None:
+        """Ack a further delivery of a message. A plain ack would turn any task into a success."""
+        if isinstance(known := self._acked.get(identity), Lease):
+            known.event = event
+            known.is_reported = False
+        else:
+            known = Lease(identity, feed, event, True, self._acked, ending=known)
+        self._unsent_acks.append(known)
+
+    def _remember(self, lease: Lease) -> None:
+        self._acked[lease.identity] = lease
         if len(self._acked) > _ACKS_KEPT:
             self._acked.popitem(last=False)
 

@@ -16,7 +16,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from celery import Task, signals
 from celery.concurrency import solo, thread
@@ -27,16 +28,24 @@ from chronosdb.contrib.celery.internals import (
     has_reached_child,
     intercept,
     intercept_waiting,
+    is_usual_pool,
     is_worker_stopping,
     pool_size,
+    put_off_warm_shutdown,
     return_token,
     runs_as_usual,
     slot_releaser,
     worker_of,
 )
 from chronosdb.contrib.celery.leases import Lease, StartControl
-from chronosdb.contrib.celery.outcomes import on_revoked, watch
+from chronosdb.contrib.celery.outcomes import on_revoked, watch, watch_pool
+from chronosdb.contrib.celery.runtime import now_s
 from chronosdb.contrib.celery.stops import note_origin
+
+#: How long after a task's early ack was sent a warm shutdown still waits for its start.
+_START_S: Final = 5.0
+#: The requests that are being acked for a free process of the prefork pool, and since when.
+_starting: Final[WeakKeyDictionary[Any, float]] = WeakKeyDictionary()
 
 
 def check_starts(callback: object) -> StartControl:
@@ -48,6 +57,10 @@ def check_starts(callback: object) -> StartControl:
     consumer = worker.consumer
     intercept_waiting(consumer, _after_waiting)
     blocks = isinstance(consumer.pool, solo.TaskPool)
+    if not _runs_in_worker(consumer.pool):
+        put_off_warm_shutdown(_is_starting)
+    elif is_usual_pool(consumer.pool):
+        watch_pool(consumer.pool, blocks=blocks)
     checked = frozenset(name for name in consumer.app.tasks if runs_as_usual(consumer, name))
     if len(checked) < len(consumer.app.tasks):
         pool = consumer.pool
@@ -56,6 +69,19 @@ def check_starts(callback: object) -> StartControl:
         # The pool's size says nothing of how many tasks a strategy wants, as for a batch.
         return StartControl(checked, blocks=blocks)
     return StartControl(checked | {None}, 2 * pool_size(worker), blocks)
+
+
+def _runs_in_worker(pool: Any) -> bool:
+    return pool.is_green or isinstance(pool, thread.TaskPool | solo.TaskPool)
+
+
+def _is_starting() -> bool:
+    """Tell whether a task is between its early ack and the report of its start.
+
+    A shutdown at that point would have to send the task again, or would miss its end.
+    """
+    since_s = now_s() - _START_S
+    return any(at_s > since_s and not one.time_start for one, at_s in list(_starting.items()))
 
 
 def _apply(
@@ -80,7 +106,7 @@ def _on_received(sender: Any, request: Any, **_: Any) -> None:
     if not _is_put_off(sender, request):
         lease.allow_move()
     pool = sender.pool
-    if pool.is_green or isinstance(pool, thread.TaskPool | solo.TaskPool):
+    if _runs_in_worker(pool):
         intercept(request, "on_accepted", partial(_accept, request, pool.is_green))
     elif (free_slot := slot_releaser(sender.controller)) is not None:
         intercept(request, "execute_using_pool", partial(_execute, request, free_slot))
@@ -124,7 +150,7 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
     The check of a task without `acks_late` includes its ack. That is awaited in a thread, so the
     task is executed later, from the event loop.
     """
-    if request.task.acks_late:
+    if request.task.acks_late or is_worker_stopping():
         _execute_when_room(request, pool)
         return
     job = None
@@ -137,9 +163,12 @@ def _execute(request: Any, free_slot: Callable[[], None], pool: Any) -> None:
                 raise TaskRevokedError(request.id)  # noqa: TRY301 - as the next line may
             job = request.execute_using_pool(pool)
         except TaskRevokedError:
+            _starting.pop(request, None)
             free_slot()
 
+    _starting[request] = now_s()
     message = request.message
+    message.reservation.is_followed = True
     message.channel.start_acked(message.delivery_tag, then, lambda: has_reached_child(request, job))
 
 
@@ -155,6 +184,7 @@ def _execute_when_room(request: Any, pool: Any) -> None:
 
 def _may_start(request: Any, *, ack: bool) -> bool:
     message = request.message
+    message.reservation.is_followed = True
     if not (started := message.channel.start(message.delivery_tag, ack=ack)):
         forget_request(request)
     return bool(started)
