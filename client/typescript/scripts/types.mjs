@@ -10,7 +10,7 @@ const USED = `
   get_story list_events count_events pull ack nack release extend watch_leases claim leave
   list_dead_letters retry_dead_letters purge_dead_letters replay cancel_events
   list_schedules put_schedule get_schedule delete_schedule
-  pause_schedule resume_schedule trigger_schedule
+  pause_schedule resume_schedule trigger_schedule report set_progress list_group_events
 `.split(/\s+/);
 
 const document = await json(stdin);

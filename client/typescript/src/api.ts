@@ -101,6 +101,11 @@ export class Api {
     return (this.#level ?? 0) >= 7;
   }
 
+  /** Whether the cluster has feature level 9: jobs' statuses, results and progress. */
+  get hasLevel9(): boolean {
+    return (this.#level ?? 0) >= 9;
+  }
+
   /** Make a request that is safe to repeat. */
   call<R extends Route>(route: R, request: Request<R>, retry?: Retry): Promise<Result<R>> {
     return this.retry((attemptMs) => this.once(route, request, attemptMs), retry);

@@ -4,11 +4,13 @@ import { decodeContent, encodeKey, type Key } from "./content.js";
 import { ChronosError } from "./errors.js";
 import { decodeEvent, encodeDue, withId } from "./events.js";
 import type { Due, NewEvent, Published, ReplayedEvent, StoredEvent, Story } from "./events.js";
+import type { GroupEvent } from "./events.js";
 import { DeadLetters } from "./letters.js";
 import { changeAll, PAGE_EVENTS, pages, type Affected } from "./paging.js";
 import { Publisher, type PublishOptions } from "./publisher.js";
 import { Schedules } from "./schedules.js";
 import { checkFields, checkFilters, text, time, type Time } from "./values.js";
+import { storyAtEnd, type WaitOptions } from "./waiting.js";
 import { graceMs, type CloseOptions, type Handler, type WorkerOptions } from "./worker/options.js";
 import { Worker } from "./worker/worker.js";
 
@@ -19,6 +21,7 @@ export type TopicOptions = Body<"PUT /topics/{topic}"> & {
 };
 export type GroupControls = Schemas["GroupControls"];
 export type GroupOptions = Body<"PUT /topics/{topic}/groups/{group}">;
+export type ListedStatus = "running" | "retrying" | "failed" | "lost";
 export type CancelOutcome = "cancelled" | "partly_cancelled" | "already_fired" | "not_found";
 export type RescheduleOutcome = "rescheduled" | "cancelled" | "already_fired" | "not_found";
 
@@ -154,12 +157,40 @@ export class Client {
     return typeof event === "string" ? undefined : decodeEvent(event);
   }
 
-  /** Return an event with its outcome in each group, or undefined if there is none. */
-  async story<T>(topic: string, id: string, options: Lookup = {}): Promise<Story<T> | undefined> {
-    checkFields("the options", options, ["key"]);
-    const request = target(topic, id, options);
+  /** Return an event with its outcome in each group, or in `group`; undefined if there is none. */
+  async story<T>(
+    topic: string,
+    id: string,
+    options: Lookup & { group?: string } = {},
+  ): Promise<Story<T> | undefined> {
+    checkFields("the options", options, ["key", "group"]);
+    const { path, query } = target(topic, id, options);
+    const request = { path, query: { ...query, group: options.group } };
     const story = await this.#api.call("GET /topics/{topic}/story", request).catch(outcomeOf);
     return typeof story === "string" ? undefined : decodeContent(withId(story));
+  }
+
+  /** Wait until a job has any ending, and return its story. Outages do not end the wait. */
+  async wait<T>(topic: string, id: string, options: WaitOptions = {}): Promise<Story<T>> {
+    return decodeContent(withId(await storyAtEnd(this.#api, topic, id, options)));
+  }
+
+  /** List a group's jobs that have some statuses, by default "running" or "retrying". */
+  async *groupEvents<T>(
+    topic: string,
+    group: string,
+    options: { status?: ListedStatus | readonly ListedStatus[] } = {},
+  ): AsyncGenerator<GroupEvent<T>, void> {
+    checkFields("the options", options, ["status"]);
+    const status = [options.status ?? ["running", "retrying"]].flat().join();
+    const read = (cursor: string) =>
+      this.#api.call("GET /topics/{topic}/groups/{group}/events", {
+        path: { topic, group },
+        query: { status, limit: PAGE_EVENTS, cursor },
+      });
+    for await (const page of pages(read)) {
+      for (const event of page.events) yield decodeContent(withId(event));
+    }
   }
 
   /** Cancel a pending event. */

@@ -32,6 +32,8 @@ export type WithId<Stored> = Omit<Stored, "message_id"> & { readonly id: string 
 export type StoredEvent<T = unknown> = Decoded<WithId<Schemas["Event"]>, T>;
 /** An event with its outcome and failed attempts in each group. */
 export type Story<T = unknown> = Decoded<WithId<Schemas["Story"]>, T>;
+/** An event in a listing of a group's jobs. Its `outcome` has only the last failure. */
+export type GroupEvent<T = unknown> = Decoded<WithId<Schemas["GroupEvent"]>, T>;
 export type ReplayedEvent<T = unknown> = Decoded<WithId<Schemas["ReplayedEvent"]>, T>;
 /** An event in a handler. */
 export type Delivery<T = unknown> = Decoded<

@@ -63,20 +63,20 @@ export function parse(json: string): unknown {
   return LONG_NUMBER.test(json) ? parseExactly(json) : value;
 }
 
-/** Decode a response. Only headers may hold bigints: a time such as 2^62 stays a number. */
+/** Decode a response. Only users' values may hold bigints: a time such as 2^62 stays a number. */
 export function parseResponse(json: string): unknown {
   const value: unknown = JSON.parse(json);
-  if (LONG_NUMBER.test(json)) copyHeaders(parseExactly(json), value);
+  if (LONG_NUMBER.test(json)) copyValues(parseExactly(json), value);
   return value;
 }
 
-/** Replace each `meta` object in `to` with the one at the same place in `from`. */
-function copyHeaders(from: unknown, to: unknown): void {
+/** Replace the headers, results and progress in `to` with those at the same place in `from`. */
+function copyValues(from: unknown, to: unknown): void {
   if (typeof from !== "object" || from === null) return;
   const target = to as Record<string, unknown>;
   for (const [key, item] of Object.entries(from)) {
-    if (key === "meta") target.meta = item;
-    else copyHeaders(item, target[key]);
+    if (["meta", "result", "progress"].includes(key)) target[key] = item;
+    else copyValues(item, target[key]);
   }
 }
 

@@ -291,6 +291,40 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/topics/{topic}/groups/{group}/report": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Acknowledge events, and record in the same commit how their jobs have ended. */
+        post: operations["report"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/progress": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Show a value in the stories of running jobs, until their leases or their leader's term end. */
+        post: operations["set_progress"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/topics/{topic}/groups/{group}": {
         parameters: {
             query?: never;
@@ -321,6 +355,27 @@ export interface paths {
          * @description With `wait`, the response comes once the job `has_ended`, the time is up, or the node stops.
          */
         get: operations["get_story"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the events that a group is running or will retry, or its failed and lost jobs.
+         * @description The earliest due time comes first. With `order=longest`, return the `limit` jobs that have run
+         *     longest. `next` is then null unless the time ran out before all had been compared.
+         */
+        get: operations["list_group_events"];
         put?: never;
         post?: never;
         delete?: never;
@@ -1050,6 +1105,18 @@ export interface components {
             interval_ms: number;
         };
         /**
+         * JobProgress
+         * @description How far running jobs are.
+         */
+        JobProgress: {
+            /** @description Any JSON value of up to 4 KiB. */
+            progress: unknown;
+            /** @description The `receipt` of each delivery. */
+            receipts: string[];
+            /** @description The `worker` of the pull. */
+            worker?: components["schemas"]["WorkerName"] | null;
+        };
+        /**
          * GroupControls
          * @description A consumer group's pause, limits and retry settings.
          *
@@ -1304,6 +1371,79 @@ export interface components {
             is_exact: boolean;
             /** @description The member that has or had the event, if known. */
             worker: components["schemas"]["WorkerInfo"] | null;
+        };
+        /**
+         * GroupEventPage
+         * @description A page of a group's events. The listing is complete only when `next` is null.
+         */
+        GroupEventPage: {
+            /** @description The events. */
+            events: components["schemas"]["GroupEvent"][];
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+        };
+        /**
+         * GroupEvent
+         * @description An event in a listing of a group's jobs. Its `outcome` has only the last failure.
+         */
+        GroupEvent: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /**
+             * Format: int64
+             * @description The partition's number, from 0.
+             */
+            partition: number;
+            /**
+             * Format: int64
+             * @description The event's place in its partition's publish order.
+             */
+            offset: number;
+            /**
+             * Format: int64
+             * @description The due time, in epoch ms.
+             */
+            schedule_ts: number;
+            /**
+             * Format: int64
+             * @description When the event was stored, in epoch ms.
+             */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /**
+             * Format: int64
+             * @description The event's place in its partition's delivery order.
+             */
+            position: number;
+            /** @description What the group is doing with the event. */
+            outcome: components["schemas"]["GroupOutcome"];
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /**
+             * Format: int64
+             * @description The size of the whole payload.
+             */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+            /** @description The job's name, which is its header `task`. */
+            task?: string;
+            /** @description The start of a Celery or Django task's arguments, as text. */
+            arguments?: string;
         };
         /**
          * DeadLetterPage
@@ -2743,6 +2883,128 @@ export interface operations {
             };
         };
     };
+    report: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": {
+                    /**
+                     * @description How the jobs have ended.
+                     * @enum {unknown}
+                     */
+                    status: "cancelled" | "expired" | "failed" | "ignored" | "retried" | "succeeded" | "terminated";
+                    /** @description Any JSON value of up to 1 MiB, for a single receipt. */
+                    result?: unknown;
+                    /**
+                     * @description Why the jobs have not succeeded. The first 1,024 characters are kept.
+                     * @default
+                     */
+                    reason?: string;
+                    /**
+                     * @description The exception's type; may be empty.
+                     * @default
+                     */
+                    error_type?: string;
+                    /**
+                     * @description Where the exception was raised; may be empty.
+                     * @default
+                     */
+                    error_place?: string;
+                    /**
+                     * @description The exception's traceback, without its middle if over 8,192 characters.
+                     * @default
+                     */
+                    traceback?: string;
+                    /** @description The `receipt` of each delivery. */
+                    receipts: string[];
+                    /** @description The `worker` of the pull. */
+                    worker?: components["schemas"]["WorkerName"] | null;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    set_progress: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["JobProgress"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
     create_group: {
         parameters: {
             query?: never;
@@ -2881,6 +3143,62 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Story"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    list_group_events: {
+        parameters: {
+            query?: {
+                /** @description Whether the event still waits, has come due, or was cancelled. */
+                state?: "retrying" | "running";
+                /** @description Only the jobs with this status: running, retrying, failed or lost. Separate several with commas. */
+                status?: string;
+                /** @description Whether the earliest due time comes first, or the longest running time. */
+                order?: "due" | "longest";
+                /** @description The most items to return. */
+                limit?: number;
+                /** @description The `next` of the previous page. */
+                cursor?: string;
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupEventPage"];
                 };
             };
             /** @description An error. */

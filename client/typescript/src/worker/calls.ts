@@ -1,11 +1,12 @@
 // Runs the calls of a handler, enforces their timeouts, and decides how each event is settled.
 import { AsyncResource } from "node:async_hooks";
-import { ChronosError } from "../errors.js";
+import { ChronosError, invalid } from "../errors.js";
 import { clearTimeout, performance, setTimeout } from "../timers.js";
 import { nackFor, Reject, RetryLater } from "./failures.js";
-import type { Verdict } from "./group.js";
+import type { Group, Verdict } from "./group.js";
 import { ALONE, type Lease } from "./leases.js";
-import type { Handler, Report } from "./options.js";
+import type { Handler, JobContext, Report } from "./options.js";
+import { verdictFor, type Progress } from "./reports.js";
 
 interface Call {
   readonly controller: AbortController;
@@ -15,6 +16,8 @@ interface Call {
   hasSignal: boolean;
   /** After a timeout or an interruption: how the event is settled, whatever the call returns. */
   verdict?: Verdict;
+  /** What the handler has reported. */
+  reported?: Verdict;
   /** Whether the event was settled with that verdict. */
   isSettled: boolean;
 }
@@ -23,6 +26,8 @@ interface Host {
   handler: Handler;
   timeoutMs: number;
   report: Report;
+  progress: Progress;
+  group: Group;
   settle(lease: Lease, verdict: Verdict): void;
   /** Called whenever `running` or `unsettled` has decreased. */
   onProgress(): void;
@@ -103,16 +108,12 @@ export class Calls {
     const { handler, report } = this.#host;
     const startedAt = performance.now();
     try {
-      const result: unknown = await handler(lease.event, {
-        get signal() {
-          call.hasSignal = true;
-          return controller.signal; // Node creates it on first use, which is slow.
-        },
-      });
+      const result: unknown = await handler(lease.event, this.#context(lease, call));
       if (result instanceof RetryLater || result instanceof Reject) throw result;
       // A handler that has never looked at its signal has done all its work.
       const isStopped = lease.isStopping && call.hasSignal;
-      if (!call.verdict) this.#host.settle(lease, isStopped ? INTERRUPTED : "ack");
+      if (!call.verdict)
+        this.#host.settle(lease, call.reported ?? (isStopped ? INTERRUPTED : "ack"));
     } catch (error) {
       const isIntended = error instanceof RetryLater || error instanceof Reject;
       if (!isIntended && !isAbort(error, controller.signal)) report(error, lease.event);
@@ -123,10 +124,32 @@ export class Calls {
       clearTimeout(call.timer);
       this.#settleAborted(lease, call);
       this.#calls.delete(lease);
+      this.#host.progress.forget(lease);
       const tookMs = performance.now() - startedAt;
       this.meanMs = SMOOTHING * tookMs + (1 - SMOOTHING) * (this.meanMs ?? tookMs);
       this.#host.onProgress();
     }
+  }
+
+  #context(lease: Lease, call: Call): JobContext {
+    return {
+      get signal() {
+        call.hasSignal = true;
+        return call.controller.signal; // Node creates it on first use, which is slow.
+      },
+      progress: (value) => {
+        if (this.#calls.has(lease) && !call.isSettled) this.#host.progress.set(lease, value);
+      },
+      report: (status, details = {}) => {
+        if (!this.#calls.has(lease)) throw invalid("call report before the handler returns");
+        const verdict = verdictFor(status, details);
+        if (verdict !== "ack" && !this.#host.group.takesReports) {
+          const advice = "upgrade the nodes, and finalize the upgrade";
+          throw new ChronosError("conflict", `report needs feature level 9: ${advice}`);
+        }
+        call.reported = verdict;
+      },
+    };
   }
 
   #timeOut(lease: Lease, call: Call): void {
@@ -156,6 +179,7 @@ export class Calls {
   #settleAborted(lease: Lease, call: Call): void {
     if (!call.verdict || call.isSettled) return;
     call.isSettled = true;
+    this.#host.progress.forget(lease);
     this.#host.settle(lease, call.verdict);
     this.#host.onProgress();
   }

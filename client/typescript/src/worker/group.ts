@@ -5,6 +5,7 @@ import { hostname } from "node:os";
 import { Admission } from "../admission.js";
 import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
 import { ChronosError } from "../errors.js";
+import { stringify } from "../json.js";
 import { performance } from "../timers.js";
 import { ExtraTries } from "../tries.js";
 import { objectName } from "../values.js";
@@ -17,8 +18,11 @@ export interface GroupName {
   group: string;
 }
 
-/** How a delivery ends. */
-export type Verdict = "ack" | { nack: Nack } | { release: { started: boolean } };
+type Reported = Omit<Body<"POST /topics/{topic}/groups/{group}/report">, "receipts">;
+
+/** How a delivery ends. A report also acks, and `json` is its encoded result. */
+export type Verdict =
+  "ack" | { nack: Nack } | { release: { started: boolean } } | { report: Reported; json?: string };
 
 /** The time limits of a renewal, and its way; see `Api.once`. */
 export interface Timing {
@@ -42,7 +46,7 @@ export const RECEIPTS_MAX = 1000;
  * the nodes which responses have arrived.
  */
 const OVERTIME_MS = 3000;
-/** The most open nacks. Each different failure needs its own request. */
+/** The most open nacks and reports. Each different failure, and each result, needs its own request. */
 export const NACKS_MAX = 16;
 /** For the requests of which a worker makes only one at a time. */
 const AT_ONCE = { admission: null };
@@ -105,6 +109,15 @@ export class Group {
     return this.#api.hasLevel7;
   }
 
+  /** Whether the nodes take reports. */
+  get takesReports(): boolean {
+    return this.#api.hasLevel9;
+  }
+
+  get isAborted(): boolean {
+    return this.#requests.signal.aborted;
+  }
+
   /** How long a pull or a watch may wait. */
   get waitMs(): number {
     return this.#wait.ms(this.#api.isProxied);
@@ -113,7 +126,7 @@ export class Group {
   /** Whether the nodes serve watches, and one may last long enough to save requests. */
   get canWatch(): boolean {
     const isLong = this.waitMs > 2 * SHORT_WAIT_MS;
-    return isLong && this.#api.hasLevel7 && !this.#requests.signal.aborted;
+    return isLong && this.#api.hasLevel7 && !this.isAborted;
   }
 
   get nodes(): number {
@@ -225,6 +238,13 @@ export class Group {
     }
   }
 
+  /** Make one attempt to report a job's progress, which is encoded. */
+  async progress(receipt: string, json: string): Promise<void> {
+    const body = withField({ receipts: [receipt], worker: this.#worker }, "progress", json);
+    const route = "POST /topics/{topic}/groups/{group}/progress";
+    await this.#api.once(route, { ...this.#common, body }, ATTEMPT_MS);
+  }
+
   /**
    * Send a verdict. `onSent` is called for each attempt. From feature level 7, an ack also throws if
    * another worker has been given its event, although it counts.
@@ -236,9 +256,17 @@ export class Group {
       return this.#insist("ack", { onSent, body: { receipts, worker } });
     }
     const own = { receipts, worker: this.#worker };
+    const retry = { admission: this.#nacks };
+    if ("report" in verdict) {
+      const body = withField({ ...own, ...verdict.report }, "result", verdict.json ?? "null");
+      return this.#api.call(
+        "POST /topics/{topic}/groups/{group}/report",
+        { ...common, body },
+        retry,
+      );
+    }
     if ("nack" in verdict) {
       const request = { ...common, body: { ...own, ...verdict.nack } };
-      const retry = { admission: this.#nacks };
       return this.#api.call("POST /topics/{topic}/groups/{group}/nack", request, retry);
     }
     const request = { ...common, body: { ...own, ...verdict.release } };
@@ -263,6 +291,11 @@ export class Group {
     };
     return this.#api.retry(attempt, AT_ONCE);
   }
+}
+
+/** Encode a body with one more field, which is encoded already. */
+function withField(body: object, name: string, json: string): string {
+  return `${stringify("the request", body).slice(0, -1)},"${name}":${json}}`;
 }
 
 /** Return the receipts to which a request was not applied, if it was applied to the others. */

@@ -2,15 +2,23 @@
 import { invalid } from "../errors.js";
 import type { Delivery } from "../events.js";
 import { checkFields, integer, shown, time, timerMs, type Duration, type Time } from "../values.js";
+import type { Ending, EndingDetails } from "./reports.js";
 
-/**
- * `signal` is aborted at the timeout, when the job is stopped or its lease is lost, and at the end
- * of the grace period.
- */
-export type Handler<T = unknown> = (
-  event: Delivery<T>,
-  context: { signal: AbortSignal },
-) => unknown;
+/** What a handler gets besides its event. */
+export interface JobContext {
+  /**
+   * Aborted at the timeout, when the job is stopped or its lease is lost, and at the end of the
+   * grace period.
+   */
+  signal: AbortSignal;
+  /** Show a JSON value of up to 4 KiB in the job's story while it runs. This returns at once. */
+  progress: (value: unknown) => void;
+  /** Set the status, and the result or the error, with which the job ends if the call returns. */
+  report: (status: Ending, details?: EndingDetails) => void;
+}
+
+/** The return value is dropped. For a result, call `report`. */
+export type Handler<T = unknown> = (event: Delivery<T>, context: JobContext) => unknown;
 
 export interface WorkerOptions {
   /** The most simultaneous calls. The default is 1. */

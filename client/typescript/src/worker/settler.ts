@@ -1,4 +1,4 @@
-// Sends acks, nacks and releases in the background. Equal verdicts share requests.
+// Sends acks, reports, nacks and releases in the background. Equal verdicts share requests.
 import { ChronosError, isRetryable } from "../errors.js";
 import { nextTurn, performance, sleep } from "../timers.js";
 import { lostReceipts, NACKS_MAX, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
@@ -35,14 +35,16 @@ export class Settler {
     return this.unsettled >= UNSETTLED_MAX || this.#queues.size >= NACKS_MAX;
   }
 
-  /** Queue a verdict for a lease. If the lease has ended, only an ack is still sent. */
+  /** Queue a verdict for a lease. If the lease has ended, only an ack or a report is still sent. */
   add(lease: Lease, verdict: Verdict): void {
     const wasHeld = this.#leases.drop(lease);
-    if (!wasHeld && verdict !== "ack") return;
-    lease.awaitsAck = wasHeld && verdict === "ack";
+    const isAck = verdict === "ack" || "report" in verdict;
+    if (!wasHeld && !isAck) return;
+    lease.awaitsAck = wasHeld && isAck;
     // A released event may come back with the same receipt, and must then start.
-    if (verdict === "ack" || "nack" in verdict) this.#leases.keepFinished(lease);
-    const name = JSON.stringify(verdict);
+    if (isAck || "nack" in verdict) this.#leases.keepFinished(lease);
+    // A result needs a request of its own.
+    const name = verdict !== "ack" && "json" in verdict ? lease.receipt : JSON.stringify(verdict);
     const queue = this.#queues.get(name) ?? [];
     if (!this.#queues.has(name)) {
       this.#queues.set(name, queue);
@@ -99,7 +101,7 @@ function mayWait({ event, receivedAt }: Lease): boolean {
 
 function explained(error: unknown, verdict: Verdict): unknown {
   if (!(error instanceof ChronosError)) return error;
-  const verb = verdict === "ack" ? verdict : Object.keys(verdict).join();
+  const verb = verdict === "ack" ? verdict : String(Object.keys(verdict)[0]);
   const message = `the ${verb} failed, so the event may be delivered again: ${error.message}`;
   return error.with({ message, details: {} });
 }

@@ -7,6 +7,7 @@ import { Group, lostReceipts, RECEIPTS_MAX, type GroupName, type Verdict } from 
 import { ALONE, Leases, uncountedMs, wasSuspended, type Lease } from "./leases.js";
 import { checkOptions, graceMs } from "./options.js";
 import type { CloseOptions, Handler, WorkerOptions } from "./options.js";
+import { Progress } from "./reports.js";
 import { Settler } from "./settler.js";
 
 /** The worker fetches ahead as many events as it is likely to start within this time. */
@@ -67,7 +68,9 @@ export class Worker {
     const { report, timeoutMs } = this.#options;
     const onProgress = () => this.#changed();
     const settle = (lease: Lease, verdict: Verdict) => this.#settler.add(lease, verdict);
-    this.#calls = new Calls({ handler, timeoutMs, report, settle, onProgress });
+    const group = this.#group;
+    const progress = new Progress(group, report);
+    this.#calls = new Calls({ handler, timeoutMs, report, progress, group, settle, onProgress });
     this.#leases = new Leases(
       this.#group,
       (lease, error) => {
