@@ -41,7 +41,8 @@ from chronosdb.wire.errors import OVERLOADED
 
 #: The routes that keep running jobs alive, and those with which an operator finds and stops a load.
 _URGENT: Final = re.compile(
-    rf"{PREFIX}/(?:topics/[^/]+/groups/[^/]+/(?:ack|nack|extend|release|claim|watch|leave|pause)"
+    rf"{PREFIX}/(?:topics/[^/]+/groups/[^/]+/"
+    r"(?:ack|nack|report|progress|extend|release|claim|watch|leave|pause)"
     r"|schedules/[^/]+/pause|cluster|stats|whoami)"
 )
 _TOPIC: Final = re.compile(rf"{PREFIX}/topics/([^/]{{1,256}})(?:/(events|batch)\Z)?")
