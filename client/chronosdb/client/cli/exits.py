@@ -24,6 +24,8 @@ class Exit(IntEnum):
     CONFLICT = 5
     TRY_AGAIN = 6
     UNHEALTHY = 7
+    NOT_SUCCEEDED = 8
+    NOT_ENDED = 9
     INTERRUPTED = 130
     BROKEN_PIPE = 141
 

@@ -1,4 +1,4 @@
-"""`chronos group events` and `chronos group retry`: a group's running and retrying events."""
+"""`chronos group events` and `chronos group retry`: a group's unfinished and failed jobs."""
 
 from __future__ import annotations
 
@@ -12,38 +12,55 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.outcomes import outcome_as_json, summary
 from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import format_age, job_suffix
-from chronosdb.wire.choices import ActiveState
+from chronosdb.client.cli.values import bytes_text, format_age, job_suffix
+from chronosdb.wire.choices import ActiveState, ListedStatus
+from chronosdb.wire.statuses import FAILURES
+from chronosdb.wire.tasks import task_in
 
 
 @click.command(cls=Command)
 @click.argument("topic")
 @click.argument("name", metavar="GROUP")
 @click.option("--state", type=click.Choice(["running", "retrying"]), help="List only these events.")
+@click.option(
+    "--status",
+    "statuses",
+    type=click.Choice(["running", "retrying", *FAILURES]),
+    multiple=True,
+    help="List the jobs with this status, in order of delivery. Repeat it for several.",
+)
+@click.option("--task", help="List only the jobs of this name.")
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
 @pass_app
-def events(app: App, topic: str, name: str, state: ActiveState | None, limit: int | None) -> None:
-    """List the events that a group is running or will retry.
+def events(
+    app: App,
+    topic: str,
+    name: str,
+    *,
+    state: ActiveState | None,
+    statuses: tuple[ListedStatus, ...],
+    task: str | None,
+    limit: int | None,
+) -> None:
+    """List a group's running and retrying events, or its failed jobs.
 
     Running jobs come first, the longest first. Events that only wait in a worker's buffer are not
-    running. With --json, the order is that of delivery.
+    running. With --json, the order is that of delivery. Only --status lists the jobs that were acked
+    before they started, as Celery's are.
     """
-
-    async def listed(db: Client) -> AsyncIterator[GroupEvent]:
-        is_sorted = state != "retrying" and not app.json
-        if is_sorted:
-            running = [one async for one in db.group_events(topic, name, state="running")]
-            # A job whose start is unknown has run since before a split.
-            for one in sorted(running, key=lambda one: one.outcome.started_ts or 0):
-                yield one
-        if not (is_sorted and state == "running"):
-            async for one in db.group_events(topic, name, state="retrying" if is_sorted else state):
-                yield one
+    if state and statuses:
+        raise click.UsageError("Pass either --state or --status.")
 
     async def show(db: Client) -> int:
         shown = 0
-        async for one in listed(db):
-            _show(app, topic, one)
+        async for one in (
+            db.group_events(topic, name, status=statuses)
+            if statuses
+            else _by_state(app, db, topic, name, state)
+        ):
+            if task is not None and task_in(one.event.meta) != task:
+                continue
+            _show(app, topic, one, one.outcome.status if statuses else None)
             shown += 1
             if shown == limit:
                 break
@@ -77,7 +94,21 @@ def retry(app: App, topic: str, name: str, ids: tuple[str, ...], everything: boo
         app.output.text([f"{counted(count, 'event')} due now"])
 
 
-def _show(app: App, topic: str, one: GroupEvent) -> None:
+async def _by_state(
+    app: App, db: Client, topic: str, name: str, state: ActiveState | None
+) -> AsyncIterator[GroupEvent]:
+    is_sorted = state != "retrying" and not app.json
+    if is_sorted:
+        running = [one async for one in db.group_events(topic, name, state="running")]
+        # A job whose start is unknown has run since before a split.
+        for one in sorted(running, key=lambda one: one.outcome.started_ts or 0):
+            yield one
+    if not (is_sorted and state == "running"):
+        async for one in db.group_events(topic, name, state="retrying" if is_sorted else state):
+            yield one
+
+
+def _show(app: App, topic: str, one: GroupEvent, word: str | None) -> None:
     if app.json:
         details = {"position": one.position, "outcome": outcome_as_json(one.outcome)}
         app.output.json(event_as_json(topic, one.event) | details)
@@ -85,5 +116,7 @@ def _show(app: App, topic: str, one: GroupEvent) -> None:
     reason = "".join(f"; last failure: {failure.reason}" for failure in one.outcome.failures)
     started_ts = one.outcome.started_ts
     age = "" if started_ts is None else f" ({format_age(max(0, Seams().now_ms() - started_ts))})"
+    progress = one.outcome.progress_json
+    reason += "" if progress is None else f"; progress: {bytes_text(progress.encode())}"
     job = job_suffix(one.event.meta, one.event.payload)
-    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{age}{reason}{job}"])
+    app.output.text([f"{one.event.message_id}  {summary(one.outcome, word)}{age}{reason}{job}"])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from typing import Any, Final
 
 from chronosdb.client import Attempt, FailedAttempt, GroupOutcome, WorkerInfo
-from chronosdb.client.cli.values import format_time, struct_json
+from chronosdb.client.cli.output import json_line
+from chronosdb.client.cli.values import bytes_text, format_time, struct_json
 
 _REPORTED: Final[dict[tuple[str, str | None], str]] = {
     ("acked", "failed"): "acked, but the job failed",
@@ -15,21 +18,28 @@ _REPORTED: Final[dict[tuple[str, str | None], str]] = {
 
 def outcome_as_json(outcome: GroupOutcome) -> dict[str, Any]:
     """Convert an outcome to its `--json` form."""
-    return _with_worker(outcome) | {
+    shown = _with_worker(outcome)
+    for name in ("result", "progress"):
+        with suppress(ValueError, RecursionError):  # A value such as 1e999 stays a text.
+            value = json.loads(shown[f"{name}_json"] or "null")
+            json_line(value)
+            shown[name] = value
+            del shown[f"{name}_json"]
+    return shown | {
         "failures": list(map(_with_worker, outcome.failures)),
         "attempts": list(map(_with_worker, outcome.attempts)),
     }
 
 
-def summary(outcome: GroupOutcome) -> str:
-    """Describe an outcome in one line, without its failures."""
-    parts: list[str] = [_REPORTED.get((outcome.state, outcome.ended_as), outcome.state)]
+def summary(outcome: GroupOutcome, word: str | None = None) -> str:
+    """Describe an outcome in one line, without its failures. `word` replaces its state."""
+    parts: list[str] = [word or _REPORTED.get((outcome.state, outcome.ended_as), outcome.state)]
     if outcome.attempt:
         parts.append(f"attempt {outcome.attempt}")
     if outcome.next_ts is not None:
         parts.append(f"due {format_time(outcome.next_ts)}")
     if outcome.worker is not None:
-        where = "on" if outcome.state == "running" else "in the buffer of"
+        where = "on" if "running" in {outcome.state, outcome.status} else "in the buffer of"
         parts.append(f"{where} {_worker(outcome.worker)}")
     if outcome.started_ts is not None:
         parts.append(f"since {format_time(outcome.started_ts)}")
@@ -51,9 +61,11 @@ def summary(outcome: GroupOutcome) -> str:
 def outcome_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
     """Describe an outcome with its failures, and the last traceback."""
     traceback = next((one.traceback for one in reversed(outcome.failures) if one.traceback), "")
-    reported = outcome.failures[-1] if outcome.failures and outcome.ended_as == "failed" else None
+    is_final = outcome.ended_as == "failed" or outcome.status == "lost"
+    reported = outcome.failures[-1] if outcome.failures and is_final else None
     return [
         ("group", f"{outcome.group}: {summary(outcome)}"),
+        *_job_rows(outcome),
         *(
             (f"  attempt {one.attempt} ", _failure(one, is_reported=one is reported))
             for one in outcome.failures
@@ -61,6 +73,16 @@ def outcome_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
         *traceback_rows("  traceback", traceback),
         *(("" if n else "  history", _attempt(one)) for n, one in enumerate(outcome.attempts)),
     ]
+
+
+def _job_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
+    rows = {
+        "  status": outcome.status,
+        "  progress": outcome.progress_json,
+        "  result": outcome.result_json
+        or (f"{outcome.result_bytes} bytes; add --group to see it" if outcome.result_bytes else ""),
+    }
+    return [(name, bytes_text(text.encode())) for name, text in rows.items() if text]
 
 
 def traceback_rows(name: str, traceback: str) -> list[tuple[str, object]]:
