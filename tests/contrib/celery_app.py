@@ -6,13 +6,15 @@ import json
 import os
 import signal
 import sqlite3
+import threading
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 from celery import Celery, Task, chain, chord, group, shared_task
 from celery.concurrency import thread
-from celery.exceptions import Reject
+from celery.concurrency.base import BasePool, apply_target
+from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -208,15 +210,41 @@ def _end_as(task, label: str, way: str) -> None:
         time.sleep(30)
     if way == "retry":
         raise task.retry(exc=ConnectionError("card 4111"), countdown=0)
+    if way == "autoretry":
+        raise TimeoutError("card 4111")
     if way == "requeue":
         raise Reject("later", requeue=True)
     if way in {"raise", "raise in the stop"}:
         raise KeyError("card 4111")
 
 
-shared_task(name="end early", bind=True)(_end_as)
+shared_task(name="end early", bind=True, autoretry_for=[TimeoutError], default_retry_delay=0)(
+    _end_as
+)
 shared_task(name="end late", bind=True, acks_late=True)(_end_as)
 shared_task(name="end requeued", bind=True, acks_late=True, reject_on_worker_lost=True)(_end_as)
+
+
+def _judged(task, way: str, waits: bool) -> None:
+    """Note the start and the end. With `waits`, go on until a file with the task's id exists."""
+    label = task.request.id
+    note(f"{label}: started")
+    while waits and not Path(label).exists():
+        time.sleep(0.02)
+    time.sleep(0.02)
+    is_unstorable = way == "returned" and not Path("results").exists()
+    note(f"{label}: {'lost its result' if is_unstorable else way}")
+    if way == "killed itself":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if way == "retried":
+        raise task.retry(countdown=3600, queue="mail", routing_key="mail.again")
+    errors = {"raised": KeyError, "exited": SystemExit, "rejected": Reject, "ignored": Ignore}
+    if way in errors:
+        raise errors[way]
+
+
+shared_task(name="judged early", bind=True)(_judged)
+shared_task(name="judged late", bind=True, acks_late=True)(_judged)
 
 
 class OwnRequest(Request):
@@ -236,6 +264,13 @@ class OwnPool(thread.TaskPool):
 
     def on_apply(self, *arguments, **options):
         return super().on_apply(*arguments, **options | {"accept_callback": None})
+
+
+class PlainPool(BasePool):
+    """A pool that is none of Celery's own. Each task gets a thread."""
+
+    def on_apply(self, *arguments, **options):
+        threading.Thread(target=apply_target, args=arguments, kwargs=options).start()
 
 
 class Collected(Task):

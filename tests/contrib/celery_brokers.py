@@ -45,6 +45,8 @@ class Chronos:
         self.nodes = nodes
         self.url = f"chronos://{nodes.servers}"
         self.settings: dict[str, object] = {}
+        #: The topic whose leader `stop` ends.
+        self.topic = "celery"
         self._stopped = ""
 
     def stop(self, *, kill: bool) -> None:
@@ -65,7 +67,7 @@ class Chronos:
         return trio.from_thread.run(lambda: self.nodes.level("celery", lagging=True))
 
     def _leaders(self) -> list[str]:
-        return trio.from_thread.run(self.nodes.leaders, "celery")
+        return trio.from_thread.run(self.nodes.leaders, self.topic)
 
 
 async def on_chronos(directory: Path, count: int, scenario: Callable[[Chronos], T]) -> T:

@@ -71,6 +71,14 @@ def test_a_retry_shows_as_one(site, db, name, task):
     assert outcome.failures[0].error_type == "ConnectionError"
 
 
+def test_an_automatic_retry_has_the_place_of_its_cause(site, db, name):
+    sent = site.send("end early", name, "autoretry")
+    until(lambda: len(site.times(name)) == 2)
+    first = next(one for one in db.replay(site.topic) if one.message_id == sent.id)
+    outcome = ended(db, site, sent.id, "retried", (first.partition, first.offset))
+    assert outcome.failures[0].error_place.endswith(" in _end_as")
+
+
 @each_ack
 @pytest.mark.usefixtures("history")
 @pytest.mark.parametrize(("way", "ended_as"), [("", "succeeded"), ("raise", "failed")])
